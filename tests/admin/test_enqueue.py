@@ -1,10 +1,9 @@
-"""Tests for the forms that enqueue a task and run a job again with other arguments."""
+"""Tests for the form that enqueues a task."""
 
 import json
 from collections.abc import Callable
 from html import unescape
 from typing import Any
-from uuid import UUID
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -12,9 +11,8 @@ from django.test import Client
 from django.utils import translation
 
 from django_pgqueue import task
-from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Event, Job
-from django_pgqueue.redaction import REDACTED, redact_secrets
+from django_pgqueue.redaction import REDACTED
 from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_page_text
 
@@ -75,12 +73,8 @@ def test_error_keeps_the_input(superuser_client: Client, typed: str, error: str)
 
 
 def test_permissions(make_staff_client: Callable[..., Client]) -> None:
-    job_url = f"{JOBS}{notify.enqueue(1).id}"
     viewer, enqueuer = make_staff_client("view_job", "retry_job", "add_job"), make_staff_client("enqueue_job")
-    for client, url in ((viewer, ENQUEUE), (viewer, f"{job_url}/rerun/"), (enqueuer, f"{job_url}/rerun/")):
-        assert client.get(url).status_code == post(client, url, order_id=2).status_code == 403
-    assert "/rerun/" not in viewer.get(f"{job_url}/change/").text
-    assert f"{job_url}/rerun/" in make_staff_client("view_job", "enqueue_job").get(f"{job_url}/change/").text
+    assert viewer.get(ENQUEUE).status_code == post(viewer, ENQUEUE, order_id=2).status_code == 403
     response = post(enqueuer, ENQUEUE, order_id=2)
     assert response.redirect_chain == [(ENQUEUE, 302)] and "Enqueued job" in get_text(response)
 
@@ -91,76 +85,32 @@ def test_post_requires_a_csrf_token(superuser_client: Client) -> None:
     assert post(client, ENQUEUE, order_id=1).status_code == 403
 
 
-def test_rerun_requires_redacted_values_to_be_typed_again(superuser_client: Client) -> None:
-    options = {"url": "ftp://ada:hunter2@example.com/", "id": UUID(int=1), "count": 2**70}
-    original = notify.enqueue(1, "hunter2", options=options)
-    url = f"{JOBS}{original.id}/rerun/"
-    page = superuser_client.get(url)
-    shown = json.loads(page.context["form"]["kwargs"].value())
-    assert "hunter2" not in page.text and shown["password"] == REDACTED
-    shown["order_id"] = 2
-    shown["options"]["url"] += "edited"
-    assert "typed again: password" in get_text(post(superuser_client, url, **shown))
-    shown["password"] = "new"
-    assert "typed again: options['url']" in get_text(post(superuser_client, url, **shown))
-    shown["options"]["url"] = "ftp://example.com/"
-    response = post(superuser_client, url, **shown)
-    new = notify.get_result(str(Job.objects.exclude(pk=original.id).get().pk))
-    assert (new.args, new.kwargs) == ([2, "new"], {"options": {**options, "url": "ftp://example.com/"}})
-    assert f'href="{JOBS}{original.id}/change/"' in response.text
-    assert f'href="{JOBS}{new.id}/change/"' in superuser_client.get(f"{JOBS}{original.id}/change/").text
-
-
 @pytest.mark.parametrize(
-    "replacement", [{"options": {"diagnosis": "[x]"}}, {"options": {}}, {"options": None}, {}]
-)
-def test_rerun_applies_an_overridden_redact(
-    superuser_client: Client, monkeypatch: pytest.MonkeyPatch, replacement: dict[str, Any]
-) -> None:
-    def redact(self: Any, value: Any) -> Any:
-        if value.get("kwargs", {}).pop("options", None):
-            value["kwargs"].update(replacement)
-        return redact_secrets(value)
-
-    monkeypatch.setattr(JobAdmin, "redact", redact)
-    url = f"{JOBS}{notify.enqueue(1, options={'diagnosis': 'measles'}).id}/rerun/"
-    page = superuser_client.get(url)
-    assert "measles" not in page.text
-    shown = json.loads(page.context["form"]["kwargs"].value())
-    assert "typed again: options" in get_text(post(superuser_client, url, **shown))
-    if replacement.get("options"):
-        assert "typed again: options" in get_text(post(superuser_client, url, order_id=2, **replacement))
-
-
-@pytest.mark.parametrize(
-    ("columns", "reason"),
+    ("path", "reason"),
     [
-        ({"task": unlock.module_path, "payload": {"args": ["main", "hunter2"]}}, "has sensitive arguments"),
-        ({"payload": {"args": [1, "", "hunter2"], "sensitive": [2]}}, "has sensitive arguments"),
-        ({"headers": {"token": "hunter2"}}, "has redacted headers"),
-        ({"task": "celery:shop.add"}, "belongs to an integration"),
-        ({"task": "gone.tasks.xyz"}, "has not discovered"),
+        (unlock.module_path, "has sensitive arguments"),
+        ("celery:shop.add", "belongs to an integration"),
+        ("gone.tasks.xyz", "has not discovered"),
     ],
 )
-def test_refused_job_says_why_and_ignores_a_crafted_post(
-    superuser_client: Client, make_job: Callable[..., Job], columns: dict[str, Any], reason: str
+def test_refused_task_says_why_and_ignores_a_crafted_post(
+    superuser_client: Client, path: str, reason: str
 ) -> None:
-    job = make_job(**{"task": notify.module_path, **columns})
-    urls = [f"{JOBS}{job.pk}/rerun/"]
-    if "task" in columns:
-        urls.append(f"{JOBS}enqueue/?task={job.task}")
-        page = superuser_client.get(f"{JOBS}{job.pk}/change/").text
-        assert reason in page and "/rerun/" not in page
-    for url in urls:
-        for response in (superuser_client.get(url), superuser_client.post(url, {"args": "[2]"})):
-            assert reason in response.text
-            assert "hunter2" not in response.text and "<textarea" not in response.text
-    assert Job.objects.count() == 1
+    url = f"{JOBS}enqueue/?task={path}"
+    for response in (superuser_client.get(url), superuser_client.post(url, {"args": "[2]"})):
+        assert reason in response.text and "<textarea" not in response.text
+    assert not Job.objects.exists()
 
 
-def test_missing_job_or_task_is_not_found(superuser_client: Client) -> None:
-    for page in ("enqueue/", "1/rerun/", f"{2**70}/rerun/"):
-        assert superuser_client.get(JOBS + page).status_code == 404
+def test_missing_task_is_not_found(superuser_client: Client) -> None:
+    assert superuser_client.get(f"{JOBS}enqueue/").status_code == 404
+
+
+def test_failed_job_offers_only_retry_to_run_it_again(
+    superuser_client: Client, make_job: Callable[..., Job]
+) -> None:
+    job = make_job("failed", task=notify.module_path)
+    assert "Retry History Delete" in get_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
 
 
 def test_form_works_in_german_and_without_time_zones(superuser_client: Client, settings: Any) -> None:

@@ -307,10 +307,7 @@ def test_positional_secret_stays_hidden_after_the_signature_has_changed(
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
     job = make_job(task=path, payload=payload("ada", "hunter2", removed=1))
-    texts = [
-        superuser_client.get(JOBS + page).content.decode()
-        for page in ("", f"{job.pk}/change/", f"{job.pk}/rerun/")
-    ]
+    texts = [superuser_client.get(JOBS + page).content.decode() for page in ("", f"{job.pk}/change/")]
     assert all(REDACTED in text and "hunter2" not in text for text in texts)
     assert find(superuser_client, "hunter2") == []
     for guess in ("ada", "hunter2", "wrong"):

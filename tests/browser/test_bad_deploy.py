@@ -62,8 +62,8 @@ class Operator:
 
 
 @pytest.fixture
-def failed_job_id(harness: ProcessHarness, settings: Any, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Stage the incident, and return the ID of the payment that failed."""
+def bad_deploy(harness: ProcessHarness, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stage the incident."""
     options = {"TASK_MODULES": [deploy_tasks.__name__]}
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], **options}}}
@@ -90,26 +90,20 @@ def failed_job_id(harness: ProcessHarness, settings: Any, monkeypatch: pytest.Mo
     failed = charge.enqueue(4711, "EURO")
     harness.wait_state(int(failed.id), "failed")
     harness.wait(Worker.objects.filter(memory_mb__gte=400, running=5).exists, harness.logs)
-    return failed.id
 
 
-def test_each_question_is_answered_within_three_clicks(
-    failed_job_id: str, checker: PageChecker, harness: ProcessHarness
-) -> None:
+def test_each_question_is_answered_within_three_clicks(bad_deploy: None, checker: PageChecker) -> None:
     operator = Operator(checker)
     for question in (
         find_slow_task_and_busiest_task,
         read_log_of_failed_job,
         find_flooding_customer,
         cancel_flood,
-        rerun_with_corrected_argument,
         find_worker_with_high_memory,
         review_nightly_runs,
     ):
         operator.start_at_dashboard()
         question(operator)
-    rerun = Job.objects.get(headers__parent_job=int(failed_job_id))
-    assert harness.wait_state(rerun.pk, "done")["payload"]["args"] == [4711, "EUR"]
     assert not checker.problems, "\n".join(checker.problems)
 
 
@@ -122,13 +116,9 @@ def find_slow_task_and_busiest_task(operator: Operator) -> None:
     assert "Duration" in operator.read(".pgqueue-chart h2")
 
 
-def open_failed_job(operator: Operator) -> None:
+def read_log_of_failed_job(operator: Operator) -> None:
     operator.follow("Failed")
     operator.click(operator.page.locator("#result_list tbody th a"))
-
-
-def read_log_of_failed_job(operator: Operator) -> None:
-    open_failed_job(operator)
     assert any("The gateway has no exchange rate for EURO" in text for text in operator.read("pre:visible"))
 
 
@@ -155,15 +145,6 @@ def cancel_flood(operator: Operator) -> None:
     assert Counter(untouched.values_list("limit_key", flat=True)) == {
         f"{export_orders.module_path}:customer-{customer}": JOBS_PER_NEIGHBOUR for customer in NEIGHBOURS
     }
-
-
-def rerun_with_corrected_argument(operator: Operator) -> None:
-    open_failed_job(operator)
-    operator.follow("Run again with other arguments")
-    arguments = operator.page.locator("[name=kwargs]")
-    arguments.fill(arguments.input_value().replace('"EURO"', '"EUR"'))
-    with operator.page.expect_navigation():
-        operator.page.get_by_role("button", name="Enqueue").click()
 
 
 def find_worker_with_high_memory(operator: Operator) -> None:

@@ -1,4 +1,4 @@
-"""Enqueue a task and run its job again in a browser, checking each page on the way."""
+"""Enqueue a task in a browser, checking each page on the way."""
 
 import pytest
 
@@ -14,14 +14,12 @@ def test_operator_enqueues_a_task_and_corrects_its_argument(checker: PageChecker
     page = checker.page
     arguments, submit = page.locator("#id_kwargs"), page.get_by_role("button", name="Enqueue")
     checker.open(f"/admin/django_pgqueue/job/enqueue/?task={fail_on_purpose.module_path}")
-    arguments.fill('{"message": "ftp://ada:hunter2@example.com"}')
-    submit.click()
-    page.get_by_role("link", name="Run again with other arguments").click()
+    arguments.fill('{"message": "ftp://ada:********@example.com"}')
     submit.click()
     page.get_by_text("Redacted values must be typed again: message.").wait_for()
     checker.check_page()
     arguments.fill('{"message": "corrected"}')
     submit.click()
-    page.get_by_text("rerun of job").wait_for()
+    page.get_by_text("Enqueued job").wait_for()
     assert Job.objects.latest("pk").payload["kwargs"] == {"message": "corrected"}
     assert not checker.problems, "\n".join(checker.problems)

@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 from django_pgqueue.models import Event, Job
 from testproject.shop.tasks import echo
 
-from .shards import ALIASES, build_tasks_setting, shard
+from .shards import ALIASES, build_tasks_setting
 
 pytestmark = [pytest.mark.django_db(databases=ALIASES), pytest.mark.usefixtures("shards")]
 
@@ -19,15 +19,10 @@ def count_rows(model):
     return [model.objects.using(alias).count() for alias in ALIASES]
 
 
-def test_rerun_stays_in_the_database_of_the_original(admin_client):
-    for alias in ALIASES:
-        with shard(alias):
-            original = echo.enqueue(f"tenant-{alias}")
-    url = f"{JOBS}{original.id}/rerun/?database=other"
-    assert url in admin_client.get(f"{JOBS}{original.id}/change/?database=other").text
-    assert "tenant-other" in admin_client.get(url).text
+def test_form_enqueues_in_the_database_in_the_url(admin_client):
+    url = f"{JOBS}enqueue/?task={echo.module_path}&database=other"
     assert admin_client.post(url, {"kwargs": '{"text": "a"}'}).url.endswith("/change/?database=other")
-    assert (count_rows(Job), count_rows(Event)) == ([1, 2], [0, 1])
+    assert (count_rows(Job), count_rows(Event)) == ([0, 1], [0, 1])
 
 
 def test_form_redirects_to_the_database_of_the_task_backend(admin_client, settings):

@@ -82,7 +82,7 @@ def test_no_page_search_or_command_reveals_a_reset_link(
     assert {response.status_code for response in responses} == {200}
     index = superuser_client.get("/admin/django_pgqueue/", follow=True).content.decode()
     links = set(re.findall(r'href="(/admin/django_pgqueue/[^"]*)"', index + responses[1].content.decode()))
-    for url in {*urls, *links, f"{JOBS}enqueue/?rerun_of={job_id}"}:
+    for url in {*urls, *links}:
         responses.append(superuser_client.get(url, follow=True))
     output = StringIO()
     for command in (
