@@ -28,7 +28,6 @@ from . import display
 from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
-from .recent_jobs import LIMIT_JOBS, build_recent_jobs_table
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
 
@@ -208,14 +207,13 @@ class LimitAdmin(StatusPageAdmin):
         return ()
 
     def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
-        """Return the limit's state, recent jobs and details."""
-        link = (display.admin_url("job_changelist", limit_key=obj.key), _("All jobs"))
+        """Return the limit's state and details."""
         counts = [active_job_count, blocked_job_count, time_until_next_allowed_start]
         return StatusPage(
             title=_("Limit %(key)s") % {"key": obj.key},
             badge=limit_state(obj),
             summary=[_classify_limit(obj)[2]],
-            table=build_recent_jobs_table(LIMIT_JOBS, obj.key, link=link),
+            jobs_url=display.admin_url("job_changelist", limit_key=obj.key),
             details=render_details(obj, [*counts, effective_limit, declared_limit, overridden_by]),
         )
 

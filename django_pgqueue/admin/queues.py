@@ -34,7 +34,6 @@ from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
 from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
-from .recent_jobs import QUEUE_JOBS, build_recent_jobs_table
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
 # An annotation for Job querysets.
@@ -234,7 +233,7 @@ class QueueAdmin(StatusPageAdmin):
         return build_queue(overview) if is_queue_in_use(overview) else None
 
     def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
-        """Return the queue's state, recent jobs and details, with a button that pauses or resumes it."""
+        """Return the queue's state and details, with a button that pauses or resumes it."""
         view, label = ("queue_resume", _("Resume")) if obj.status.has_pause else ("queue_pause", _("Pause"))
         button = (self.with_preserved_filters(request, display.admin_url(view, obj.name)), label)
         page = StatusPage(
@@ -245,11 +244,10 @@ class QueueAdmin(StatusPageAdmin):
         )
         if obj.name == ALL_QUEUES:
             return page
-        link = (display.admin_url("job_changelist", queue=obj.name), _("All jobs"))
         return replace(
             page,
             title=_("Queue %(name)s") % {"name": obj.name},
-            table=build_recent_jobs_table(QUEUE_JOBS, obj.name, link=link),
+            jobs_url=display.admin_url("job_changelist", queue=obj.name),
             details=[
                 *render_details(obj, [*COUNT_COLUMNS, concurrency_limit]),
                 *_build_statistics(obj.overview),

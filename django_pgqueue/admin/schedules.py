@@ -577,7 +577,7 @@ def _build_runs_table(schedule: Any) -> Table:
         title=_("Recent runs"),
         headings=[_("scheduled for"), _("result"), _("duration"), _("trigger"), _("job")],
         rows=rows,
-        note="" if rows else _("This schedule has not run yet."),
+        note=_("This schedule has not run yet."),
     )
 
 

@@ -14,16 +14,12 @@ from .base import ReadOnlyAdmin
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """A titled table on a status page. `note` follows the rows, or replaces them if there are none.
-
-    `links` contains a URL and a label for each link to a longer list.
-    """
+    """A titled table on a status page. `note` is shown if there are no rows."""
 
     title: str
     headings: Sequence[str]
     rows: Sequence[Sequence[str]]
     note: str = ""
-    links: Sequence[tuple[str, str]] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +31,8 @@ class StatusPage:
         badge: The object's state, as HTML.
         summary: Sentences that explain the state. The first is emphasized, and empty ones are omitted.
         buttons: The URL and label of each button. A button sends a POST request.
-        table: The recent jobs, or None if the user may not view them.
+        jobs_url: The URL of the object's jobs in the job list. Empty if the user may not view jobs.
+        table: A schedule's recent runs.
         details: Labels and values, from `render_details()`.
     """
 
@@ -43,6 +40,7 @@ class StatusPage:
     badge: str
     summary: Sequence[str]
     buttons: Sequence[tuple[str, str]] = ()
+    jobs_url: str = ""
     table: Table | None = None
     details: Sequence[tuple[str, str]] = ()
 
@@ -54,7 +52,7 @@ def render_details(obj: Any, fields: Iterable[Callable[[Any], str]]) -> list[tup
 
 
 class StatusPageAdmin(ReadOnlyAdmin):
-    """An admin whose object pages start with the object's state, action buttons and recent jobs.
+    """An admin whose object pages start with the object's state, action buttons and details.
 
     The form with the `fieldsets` follows, but only for users who may change the object.
     """

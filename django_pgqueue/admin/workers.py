@@ -22,10 +22,8 @@ from ..models import Worker
 from ..monitoring.status import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
 from ..operations.workers import describe_worker_shutdown_request, drain_worker
 from . import confirmation, display
-from .recent_jobs import WORKER_JOBS, build_recent_jobs_table
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
-MAX_LISTED_JOBS = 50
 BADGE_VARIANTS = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}
 
 
@@ -176,7 +174,7 @@ class WorkerAdmin(StatusPageAdmin):
         return bool(request.user.has_perm("django_pgqueue.drain_worker"))
 
     def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
-        """Return the worker's state, recent jobs and details.
+        """Return the worker's state and details.
 
         The "Drain" button is hidden if the user lacks permission, or if a shutdown has already started or been
         requested.
@@ -196,15 +194,7 @@ class WorkerAdmin(StatusPageAdmin):
             badge=worker_status_badge(obj),
             summary=summary,
             buttons=[(drain_url, _("Drain"))] if can_drain else [],
-            table=build_recent_jobs_table(
-                WORKER_JOBS,
-                obj.pk,
-                link=(
-                    display.admin_url("job_changelist", worker=obj.pk),
-                    _("All running and prefetched jobs"),
-                ),
-                max_running=MAX_LISTED_JOBS,
-            ),
+            jobs_url=display.admin_url("job_changelist", worker=obj.pk),
             details=render_details(obj, DETAILS),
         )
 

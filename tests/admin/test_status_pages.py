@@ -1,4 +1,4 @@
-"""Tests that queues, workers and limits have the same state on every page, and list their recent jobs."""
+"""Tests that queues, workers and limits have the same state on every page, and link to their jobs."""
 
 from __future__ import annotations
 
@@ -15,18 +15,12 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue import operations
-from django_pgqueue.admin import recent_jobs
 from django_pgqueue.models import Job, LimitState, Queue, Worker
 from tests.admin.helpers import get_page_text
 from tests.support import incident
 
 BASE = "/admin/django_pgqueue/"
 MakeJob = Callable[..., Job]
-
-
-def get_listed_ids(client: Client, page: str) -> list[int]:
-    html = client.get(f"{BASE}{page}/change/").content.decode()
-    return [int(job_id) for job_id in re.findall(r"/job/(\d+)/change/", html)]
 
 
 def test_queue_has_the_same_state_everywhere(superuser_client: Client) -> None:
@@ -84,29 +78,23 @@ def test_stalled_limit_is_stalled_on_every_page(superuser_client: Client, make_j
     assert "k reached" in get_page_text(superuser_client.get(f"{BASE}limitstate/"))
 
 
-@pytest.mark.parametrize(("model", "key"), [("queue", "q"), ("limitstate", "k"), ("worker", "w")])
-def test_recent_jobs_are_found_behind_a_backlog_and_require_permission(
-    model: str,
-    key: str,
-    make_job: MakeJob,
-    make_staff_client: Callable[..., Client],
-    insert_jobs: Callable[..., None],
+@pytest.mark.parametrize("model", ["queue", "limitstate", "worker"])
+def test_page_links_to_its_jobs_if_the_user_may_view_them(
+    model: str, make_job: MakeJob, make_staff_client: Callable[..., Client]
 ) -> None:
-    LimitState.objects.create(key="k", concurrency=1)
-    Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
-    done, running = (
-        make_job(state, queue="q", limit_key="k", worker_ids=["w"]) for state in ("done", "running")
-    )
-    insert_jobs(recent_jobs.MAX_SCANNED_JOBS + 1, "ready")
-    waiting = make_job("ready", queue="q", limit_key="k", worker_ids=["w"])
-    page = f"{model}/{key}"
-    assert get_listed_ids(make_staff_client(f"view_{model}", "view_job"), page) == [
-        running.pk,
-        waiting.pk,
-        done.pk,
-    ]
-    response = make_staff_client(f"view_{model}").get(f"{BASE}{page}/change/")
-    assert response.status_code == 200 and "send_receipt" not in get_page_text(response)
+    key = "a:b/c&d+é"
+    LimitState.objects.create(key=key, concurrency=1)
+    Worker.objects.create(id=key, host="h", pid=1, concurrency=1)
+    job = make_job("running", queue=key, limit_key=key, worker_ids=[key])
+    make_job("running")
+    page, client = f"{BASE}{model}/{quote(key)}/change/", make_staff_client(f"view_{model}", "view_job")
+    html = client.get(page).text
+    assert "send_receipt" not in html
+    (url,) = re.findall(r'href="([^"]+)">View jobs', html)
+    assert list(client.get(url).context["cl"].result_list) == [job]
+    response = make_staff_client(f"view_{model}").get(page)
+    assert response.status_code == 200
+    assert "View jobs" not in response.text and f"{BASE}job/" not in response.text
 
 
 def test_queue_buttons_pause_and_resume_only_known_queues(

@@ -63,17 +63,13 @@ def test_only_permitted_users_can_ask_workers_to_shut_down(
     assert not Worker.objects.filter(drain_requested_at=None).exists()
 
 
-def test_worker_page_lists_its_running_jobs(
+def test_worker_list_links_to_running_jobs(
     superuser_client: Client, make_staff_client: Callable[..., Client], make_job: Callable[..., Job]
 ) -> None:
     Worker.objects.create(id="a:1", host="h", pid=1, concurrency=4, running=2)
     worker_jobs = [make_job("running", worker_ids=["b", "a:1"]), make_job("running", worker_ids=["a:1"])]
-    others = [make_job("running", worker_ids=["a:1", "b"]), make_job("done", worker_ids=["b"])]
-    finished = make_job("done", worker_ids=["a:1"])
-    page = superuser_client.get(f"{BASE}worker/a_3A1/change/").content.decode()
-    places = [page.index(f"/job/{job.pk}/change/") for job in (*worker_jobs, finished)]
-    assert places == sorted(places)
-    assert all(f"/job/{job.pk}/" not in page for job in others)
+    make_job("running", worker_ids=["a:1", "b"])
+    make_job("done", worker_ids=["a:1"])
     found = re.search(
         r'href="([^"]+)">2 running</a>', superuser_client.get(f"{BASE}worker/").content.decode()
     )

@@ -6,7 +6,7 @@ from html import unescape
 import pytest
 from django.db import connections
 
-from django_pgqueue.models import Job, Queue, Schedule
+from django_pgqueue.models import Job, LimitState, Queue, Schedule, Worker
 from django_pgqueue.testing import run_jobs
 
 from .shards import ALIASES, build_tasks_setting, echo, fail, shard
@@ -43,6 +43,15 @@ def test_links_to_objects_and_form_actions_keep_the_database(admin_client, job_i
         urls = [unescape(url) for url in re.findall(rf'(?:href|action)="({APP}\w+/[^"?]+/[^"]*)"', html)]
         urls = [url for url in urls if not url.endswith("/add/")]  # The link in Django's sidebar.
         assert [url for url in urls if not re.search("database(=|%3D)other", url)] == []
+
+
+def test_links_to_filtered_jobs_keep_the_database(admin_client):
+    Queue.objects.using("other").create(name="a", concurrency=1)
+    LimitState.objects.using("other").create(key="a", concurrency=1)
+    Worker.objects.using("other").create(id="a", host="h", pid=1, concurrency=1)
+    for model, parameter in {"queue": "queue", "limitstate": "limit_key", "worker": "worker"}.items():
+        html = admin_client.get(f"{APP}{model}/a/change/?database=other").text
+        assert f'href="{APP}job/?{parameter}=a&amp;database=other">View jobs' in html
 
 
 def test_dashboard_suggests_a_worker_for_its_database(admin_client):

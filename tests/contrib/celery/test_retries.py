@@ -134,7 +134,6 @@ def test_job_is_shown_as_retried_with_celerys_attempt_number(site: Site, key: st
     assert site.run("pgqueue('jobs', 'explain', ids[0])").splitlines()[0].endswith(", retried")
     page = get_page(site, f"{JOBS}?q={key}")
     assert page.count(">retried</span>") == 2 and "attempt 2" in page and "KeyError" in page
-    assert ">retried</span>" in get_page(site, f"/admin/django_pgqueue/worker/{site.workers[0].id}/change/")
     page = get_page(site, f"{JOBS}{ids[0]}/change/")
     assert ">retried</span>" in page and "pgqueue-done" not in page and "Done" not in page
 
