@@ -75,6 +75,15 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
 
 
 @register.filter
+def without_queue_pages(apps: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Remove the queue's pages from the sidebar's list of apps, because the navigation bar links to them.
+
+    The app itself stays. With an empty list, the sidebar would say that the user may not view anything.
+    """
+    return [{**app, "models": []} if app["app_label"] == "django_pgqueue" else app for app in apps]
+
+
+@register.filter
 def duration(value: Any) -> str:
     """Format a timedelta for display, or return an empty string for None."""
     return "" if value is None else format_duration(value)

@@ -2,7 +2,10 @@
 
 import re
 
-from django_pgqueue.models import Queue
+import pytest
+from django.contrib import admin
+
+from django_pgqueue.models import Queue, Schedule
 
 APP = "/admin/django_pgqueue/"
 
@@ -39,3 +42,27 @@ def test_admin_index_links_to_dashboard_only_for_permitted_users(make_staff_clie
     assert entry in client.get("/admin/").content.decode()
     assert client.get(entry)["Location"] == APP
     assert entry not in make_staff_client("view_event").get("/admin/").content.decode()
+
+
+@pytest.mark.parametrize("has_sidebar", [True, False])
+def test_navigation_bar_is_the_only_menu_of_the_queue(superuser_client, make_job, monkeypatch, has_sidebar):
+    monkeypatch.setattr(admin.site, "enable_nav_sidebar", has_sidebar)
+    job, schedule = make_job(), Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *")
+    pages = [
+        "job/",
+        "taskstats/",
+        "failure/groups/",
+        "job/enqueue/?task=x",
+        f"schedule/{schedule.pk}/delete/",
+    ]
+    pages += [f"job/{job.pk}/{view}/" for view in ("change", "history", "delete")]
+    responses = [superuser_client.get(APP + page) for page in pages]
+    data = {"action": "delete_selected", "_selected_action": schedule.pk}
+    for response in (*responses, superuser_client.post(f"{APP}schedule/", data)):
+        assert response.text.count(f'href="{APP}event/"') == 1
+        assert 'class="pgqueue-navigation"' in response.text
+        assert ('href="/admin/auth/user/"' in response.text) is has_sidebar
+
+
+def test_sidebar_does_not_deny_the_permissions_of_a_user_without_other_apps(make_staff_client):
+    assert "have permission" not in make_staff_client("view_event").get(f"{APP}event/").text

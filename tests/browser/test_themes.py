@@ -107,6 +107,16 @@ def test_key_job_list_columns_are_visible_at_every_screen_width(
             assert box is not None and 0 <= box["x"] < box["x"] + box["width"] <= width, (column, width)
 
 
+def test_pages_have_one_menu_on_a_desktop_and_a_phone(sample_incident: Incident, page: Page) -> None:
+    for url in ("", "job/", f"job/{sample_incident.ran_twice}/history/", f"worker/{ALIVE}/change/"):
+        page.goto(url)
+        link = page.locator("a[href$='/django_pgqueue/event/']")
+        assert link.count() == 1, url
+        for width in (375, 1280):
+            page.set_viewport_size({"width": width, "height": 800})
+            link.click(trial=True)
+
+
 def test_every_colour_variable_is_defined(page: Page) -> None:
     """A chart that is filled with an undefined variable is black."""
     css = Path(finders.find("django_pgqueue/admin.css")).read_text()

@@ -41,7 +41,6 @@ def test_links_to_objects_and_form_actions_keep_the_database(admin_client, job_i
         assert "tenant-default" not in html
         assert "Database: <strong>other</strong>" in html
         urls = [unescape(url) for url in re.findall(rf'(?:href|action)="({APP}\w+/[^"?]+/[^"]*)"', html)]
-        urls = [url for url in urls if not url.endswith("/add/")]  # The link in Django's sidebar.
         assert [url for url in urls if not re.search("database(=|%3D)other", url)] == []
 
 
