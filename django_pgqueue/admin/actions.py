@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -19,20 +20,18 @@ from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
-from django.db import connections
-from django.db.models import ProtectedError, QuerySet, RestrictedError
-from django.db.models.deletion import Collector
+from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
+from django.utils.translation import gettext_lazy, gettext_noop, ngettext, ngettext_lazy
 
 from ..constants import State, parse_row_id
 from ..db.routing import get_queue_database
-from ..models import Failure, Job
+from ..models import Job
 from ..operations import transitions
 from ..operations.base import OperationResult, limit_reasons
-from ..operations.jobs import DELETE_BATCH_SIZE, JOB_PROTECTED, delete_job_batch
-from ..operations.transitions import JobOperation, apply_operation_in_batches, atomic_with_lock_timeout
+from ..operations.jobs import JOB_RUNNING, delete_in_batches
+from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
 from .confirmation import get_confirmed_job_generations
 
@@ -40,8 +39,6 @@ from .confirmation import get_confirmed_job_generations
 REQUEST_TIME_LIMIT = timedelta(seconds=20)
 # A running job can lock its own row: in `context.fence()`, or for the whole attempt if it is transactional.
 LOCK_TIMEOUT = timedelta(seconds=1)
-
-MAX_COUNTED_FAILURES = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,10 +151,10 @@ def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
     """
     ids = get_selected_job_ids(request, job_admin.get_queryset(request))
     if not confirmation.is_action_confirmed(request):
-        return _render_delete_confirmation(job_admin, request, ids)
-    result = delete_jobs(ids, before=partial(job_admin.log_deletions, request))
-    for line, is_success in get_deletion_messages(result):
-        messages.add_message(request, messages.SUCCESS if is_success else messages.WARNING, line)
+        return confirm_deletion(
+            job_admin, request, ids, back_url=request.get_full_path(), action="delete_selected"
+        )
+    show_deletion_messages(request, delete_jobs(job_admin, request, ids))
     return None
 
 
@@ -294,31 +291,6 @@ def _confirm_and_perform_job_action(
     return None
 
 
-def _render_delete_confirmation(job_admin: Any, request: HttpRequest, ids: list[int]) -> HttpResponse:
-    running = count_running_jobs(ids)
-    question = ngettext(
-        "Are you sure you want to delete %(count)s job with its failures?",
-        "Are you sure you want to delete %(count)s jobs with their failures?",
-        len(ids),
-    )
-    return confirmation.render_confirmation_page(
-        job_admin,
-        request,
-        ids,
-        title=_("Delete jobs"),
-        question=question % {"count": len(ids)},
-        notes=[
-            format_running_job_deletion_warning(running) if running else "",
-            _("Related rejections and events will not be deleted."),
-            *get_job_list(request).get_selection_warnings(),
-        ],
-        action="delete_selected",
-        back_url=request.get_full_path(),
-        include_generations=True,
-        filters=_describe_selection(request),
-    )
-
-
 def get_job_list(request: HttpRequest) -> Any:
     """Return the `JobChangeList` from which the user chose an action."""
     return request.pgqueue_job_list  # type: ignore[attr-defined]
@@ -439,112 +411,79 @@ def show_action_result_messages(
         )
 
 
-@dataclass(slots=True, kw_only=True)
-class DeletionCounts:
-    """The number of jobs deleted, and the number skipped for each reason."""
-
-    jobs: int = 0
-    locked: int = 0
-    protected: int = 0
-    unprocessed: int = 0
-
-
-def delete_jobs(
-    job_ids: Sequence[int],
-    *,
-    before: Callable[[Any], object] = lambda jobs: None,
-    time_limit: timedelta = REQUEST_TIME_LIMIT,
-) -> DeletionCounts:
-    """Delete jobs and their failure records in batches, skipping jobs whose rows are locked.
-
-    Each batch is one transaction, which locks its rows in ID order and passes the jobs to the `before`
-    callback before deleting them.
-    """
-    using, counts = get_queue_database(), DeletionCounts()
-    deadline = time.monotonic() + time_limit.total_seconds()
-    for start in range(0, len(job_ids), DELETE_BATCH_SIZE):
-        batch = list(job_ids[start : start + DELETE_BATCH_SIZE])
-        if time.monotonic() > deadline:
-            counts.unprocessed += len(batch)
-        else:
-            results = delete_job_batch(
-                batch, using=using, include_running=True, include_history=False, before_delete=before
-            )
-            counts.jobs += sum(result.accepted for result in results.values())
-            counts.protected += sum(result is JOB_PROTECTED for result in results.values())
-            counts.locked += len(batch) - len(results)
-    return counts
-
-
-def delete_job(job: Any) -> None:
-    """Delete one job, waiting at most `LOCK_TIMEOUT` for its row lock.
-
-    Raises:
-        OperationalError: If the lock timeout expires.
-        IntegrityError: If a database constraint that Django does not manage prevents the deletion.
-    """
-    using = get_queue_database()
-    with atomic_with_lock_timeout(using, LOCK_TIMEOUT):
-        job.delete(using=using)
-        connections[using].check_constraints()
-
-
-def count_running_jobs(job_ids: Sequence[int]) -> int:
-    """Return how many of the jobs are running."""
-    return Job.objects.using(get_queue_database()).filter(pk__in=job_ids, state=State.RUNNING).count()
-
-
-def describe_deleted_objects(job: Any) -> list[str]:
-    """Return lines that describe a job and its failures for the delete confirmation page."""
-    using = get_queue_database()
-    failures = Failure.objects.using(using).filter(job_id=job.pk)[: MAX_COUNTED_FAILURES + 1].count()
-    count_text = f"{MAX_COUNTED_FAILURES}+" if failures > MAX_COUNTED_FAILURES else str(failures)
-    lines = [str(job)]
-    if failures:
-        lines.append(ngettext("%(count)s failure", "%(count)s failures", failures) % {"count": count_text})
-    if job.state == State.RUNNING:
-        lines.append(format_running_job_deletion_warning(1))
-    return lines
-
-
-def format_running_job_deletion_warning(count: int) -> str:
-    """Return the warning that is shown before running jobs are deleted."""
-    return ngettext(
-        "%(count)s job is running. It may keep running after deletion, but its completion will be rejected.",
-        "%(count)s jobs are running. They may keep running after deletion, but their completions will be rejected.",
-        count,
-    ) % {"count": count}
-
-
-def get_protected_objects(job: Any) -> list[str]:
-    """Describe the objects whose PROTECT or RESTRICT foreign keys prevent deleting the job."""
-    try:
-        Collector(using=get_queue_database(), origin=job).collect([job])
-    except ProtectedError as error:
-        return [str(row) for row in error.protected_objects]
-    except RestrictedError as error:
-        return [str(row) for row in error.restricted_objects]
-    return []
-
-
-def get_deletion_messages(result: DeletionCounts) -> list[tuple[str, bool]]:
-    """Return `(message, is_success)` pairs that report the result of a bulk deletion."""
-    lines = [
-        (
-            ngettext("%(count)s job deleted.", "%(count)s jobs deleted.", result.jobs)
-            % {"count": result.jobs},
-            True,
+def confirm_deletion(
+    job_admin: Any, request: HttpRequest, ids: list[int], *, back_url: str, action: str = ""
+) -> HttpResponse:
+    """Ask whether to delete the jobs that are not running. If there are none, say so and redirect to `back_url`."""
+    jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
+    rows: list[Any] = list(jobs.values_list("pk", "state", "has_dependents", named=True))
+    deletable = [row for row in rows if row.state != State.RUNNING]
+    if not deletable:
+        show_deletion_messages(request, {row.pk: JOB_RUNNING for row in rows})
+        return HttpResponseRedirect(back_url)
+    question = ngettext(
+        "Are you sure you want to delete %(count)s job with its failures?",
+        "Are you sure you want to delete %(count)s jobs with their failures?",
+        len(deletable),
+    )
+    notes = []
+    if running := len(rows) - len(deletable):
+        text = ngettext(
+            "%(count)s job is running and will not be deleted.",
+            "%(count)s jobs are running and will not be deleted.",
+            running,
         )
-    ]
-    reasons = [
-        (result.locked, _("locked by another transaction; try again")),
-        (result.protected, _("referenced by protected related objects")),
-        (result.unprocessed, _("not processed within the time limit; run the action again")),
-    ]
-    for count, reason in reasons:
-        if count:
-            text = ngettext(
-                "%(count)s job not deleted: %(reason)s.", "%(count)s jobs not deleted: %(reason)s.", count
-            )
-            lines.append((text % {"count": count, "reason": reason}, False))
-    return lines
+        notes.append(text % {"count": running})
+    if any(row.has_dependents for row in deletable):
+        notes.append(
+            _("Dependent jobs that are still waiting will be cancelled, unless they allow failures.")
+        )
+    notes.append(_("Related rejections and events will not be deleted."))
+    if action:
+        notes += get_job_list(request).get_selection_warnings()
+    return confirmation.render_confirmation_page(
+        job_admin,
+        request,
+        [row.pk for row in deletable],
+        title=_("Delete jobs"),
+        question=question % {"count": len(deletable)},
+        notes=notes,
+        action=action,
+        back_url=back_url,
+        include_generations=True,
+        filters=_describe_selection(request) if action else (),
+    )
+
+
+def delete_jobs(job_admin: Any, request: HttpRequest, ids: list[int]) -> dict[int, OperationResult]:
+    """Delete jobs until the time limit, record them in the admin's log, and return the results by job ID."""
+    deadline = time.monotonic() + REQUEST_TIME_LIMIT.total_seconds()
+    reason = gettext_noop("not processed within the time limit; run the action again")
+    results = dict.fromkeys(ids, OperationResult(accepted=False, message=reason))
+    batches = delete_in_batches(
+        ids,
+        by=request.user.get_username(),
+        using=get_queue_database(),
+        keep_history=True,
+        on_delete=partial(job_admin.log_deletions, request),
+    )
+    with closing(batches):
+        for batch in batches:
+            results.update(batch)
+            if time.monotonic() >= deadline:
+                break
+    return results
+
+
+def show_deletion_messages(request: HttpRequest, results: Mapping[int, OperationResult]) -> None:
+    """Show admin messages that say how many jobs were deleted or skipped, and why."""
+    skipped = Counter(result.message for result in results.values() if not result.accepted)
+    deleted = len(results) - skipped.total()
+    if deleted or not skipped:
+        text = ngettext("%(count)s job deleted.", "%(count)s jobs deleted.", deleted)
+        messages.success(request, text % {"count": deleted})
+    for reason, count in skipped.items():
+        text = ngettext(
+            "%(count)s job not deleted: %(reason)s.", "%(count)s jobs not deleted: %(reason)s.", count
+        )
+        messages.warning(request, text % {"count": count, "reason": _(reason)})

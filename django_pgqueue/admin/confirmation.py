@@ -9,6 +9,7 @@ from typing import Any
 
 from django import forms
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.options import IS_POPUP_VAR
 from django.core import signing
 from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
@@ -199,6 +200,7 @@ def render_confirmation_page(
         "selected_ids": [str(pk) for pk in (ids[:1] if select_across else ids)],
         "hidden": {name: value for name, value in hidden.items() if value},
         "action_checkbox_name": ACTION_CHECKBOX_NAME,
+        "is_popup": IS_POPUP_VAR in request.GET,  # The widget of a foreign key deletes a job in a popup.
         "opts": model_admin.opts,
         "media": model_admin.media,
     }

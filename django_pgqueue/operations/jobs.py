@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import threading
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, connections, transaction
 from django.db.models import Model, ProtectedError, QuerySet, RestrictedError
+from django.utils.translation import gettext_noop
 
 from .. import conf
 from ..constants import ALL_QUEUES, PRIORITY, State
@@ -395,17 +396,18 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
 DELETE_BATCH_SIZE = 500
 # Seconds to wait before each deletion pass. Later passes retry the rows that were locked.
 LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
-DELETED = OperationResult(accepted=True, message="deleted")
-JOB_PROTECTED = build_job_unchanged_result("a foreign key protects the job from deletion", "")
+DELETED = OperationResult(accepted=True, message=gettext_noop("deleted"))
+JOB_PROTECTED = build_job_unchanged_result(gettext_noop("a foreign key protects the job from deletion"), "")
 JOB_RUNNING = build_job_unchanged_result(
-    "the job is running: cancel it, and delete it after it has finished", State.RUNNING
+    gettext_noop("the job is running: cancel it, and delete it after it has finished"), State.RUNNING
 )
 
 
 def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
     """Delete a job and its related records. A running job is not deleted.
 
-    The related records are the job's failures, events, rejected writes and results saved by `once()`.
+    The related records are the job's failures, events, rejected writes and results saved by `once()`. Jobs that
+    wait for the deleted job are cancelled, unless they allow it to fail.
 
     Args:
         job: A job ID, `TaskResult` or `Job` instance.
@@ -421,7 +423,9 @@ def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> O
     job_id, using = get_job_id_and_database(job, using, iter_queue_databases())
     if job_id is None:
         return JOB_NOT_FOUND
-    (result,) = _delete_jobs_and_log([job_id], by, using)
+    (result,) = (
+        result for batch in delete_in_batches([job_id], by=by, using=using) for result in batch.values()
+    )
     return result
 
 
@@ -440,85 +444,78 @@ def delete_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Bul
         TypeError: If `jobs` has the wrong type.
     """
     generations, using = _get_job_generations_and_database(jobs, using)
-    return summarize_operation_results(
-        _delete_jobs_and_log(array("q", (job_id for job_id, _ in generations)), by, using)
-    )
+    batches = delete_in_batches(array("q", (job_id for job_id, _ in generations)), by=by, using=using)
+    return summarize_operation_results(result for batch in batches for result in batch.values())
 
 
-def _delete_jobs_and_log(ids: Sequence[int], by: str, using: str) -> Iterator[OperationResult]:
-    count = 0
-    for results in _delete_jobs_in_batches(ids, using):
-        count += sum(result.accepted for result in results.values())
-        yield from results.values()
-    if count:  # The jobs' events are deleted too, so the log is the only record.
-        logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
-
-
-def _delete_jobs_in_batches(ids: Sequence[int], using: str) -> Iterator[Mapping[int, OperationResult]]:
-    for pause in LOCK_RETRY_DELAYS:
-        threading.Event().wait(pause)
-        locked: list[int] = []
-        for start in range(0, len(ids), DELETE_BATCH_SIZE):
-            batch = ids[start : start + DELETE_BATCH_SIZE]
-            results = delete_job_batch(batch, using=using)
-            locked += (job_id for job_id in batch if job_id not in results)
-            yield results
-        if not locked:
-            return
-        ids = locked
-    yield dict.fromkeys(ids, JOB_LOCKED)
-
-
-def delete_job_batch(
-    ids: Iterable[int],
+def delete_in_batches(
+    ids: Sequence[int],
     *,
+    by: str,
     using: str,
-    include_running: bool = False,
-    include_history: bool = True,
-    before_delete: Callable[[QuerySet[Job, Any]], object] = lambda jobs: None,
+    keep_history: bool = False,
+    on_delete: Callable[[list[Job]], object] = lambda jobs: None,
+) -> Generator[Mapping[int, OperationResult]]:
+    """Delete jobs for `delete()`, `delete_many()` and the admin, and yield each committed batch's results.
+
+    `keep_history` keeps the jobs' `Event` and `Rejection` rows. `on_delete` is called with the deleted jobs at the
+    end of each batch's transaction. Only their IDs and tasks are available.
+    """
+    count = 0
+    try:
+        for pause in LOCK_RETRY_DELAYS:
+            threading.Event().wait(pause)
+            locked: list[int] = []
+            for start in range(0, len(ids), DELETE_BATCH_SIZE):
+                batch = ids[start : start + DELETE_BATCH_SIZE]
+                results = _delete_batch(batch, using, keep_history, on_delete)
+                locked += (job_id for job_id in batch if job_id not in results)
+                count += sum(result.accepted for result in results.values())
+                yield results
+            if not locked:
+                return
+            ids = locked
+        yield dict.fromkeys(ids, JOB_LOCKED)
+    finally:
+        if count:  # A deletion has no event, so the log may be its only record.
+            logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
+
+
+def _delete_batch(
+    ids: Iterable[int], using: str, keep_history: bool, on_delete: Callable[[list[Job]], object]
 ) -> dict[int, OperationResult]:
     """Delete jobs in one transaction and return a result for each job ID.
 
     Rows are locked in ID order. Jobs that another transaction has locked are skipped and get no result.
-    `before_delete` is called inside the transaction with the jobs to delete. If `include_history` is false,
-    the jobs' `Event` and `Rejection` rows are kept.
     """
     batch, jobs = list(ids), Job.objects.using(using)
     try:
         with transaction.atomic(using=using):
             rows = jobs.filter(pk__in=batch).order_by("pk").select_for_update(skip_locked=True)
-            states: dict[int, str] = {}
-            prerequisite_ids = set()
-            for pk, state, has_dependents in rows.values_list("pk", "state", "has_dependents"):
-                states[pk] = state
-                if has_dependents:
-                    prerequisite_ids.add(pk)
-            deletable_ids = [pk for pk, state in states.items() if include_running or state != State.RUNNING]
-            deletable = jobs.filter(pk__in=deletable_ids).only("pk", "task")
-            before_delete(deletable)
-            deletable.delete()
+            found = list(rows.only("task", "state", "has_dependents"))
+            deletable = [job for job in found if job.state != State.RUNNING]
+            deletable_ids = [job.pk for job in deletable]
+            jobs.filter(pk__in=deletable_ids).only("pk", "task").delete()
             Prerequisite.objects.using(using).filter(job_id__in=deletable_ids).delete()
-            unblock_or_cancel_dependents_on_commit(prerequisite_ids.intersection(deletable_ids), using=using)
-            if include_history:
+            unblock_or_cancel_dependents_on_commit(
+                [job.pk for job in deletable if job.has_dependents], using=using
+            )
+            if not keep_history:
                 for records in (Event, Rejection):
                     records.objects.using(using).filter(job_id__in=deletable_ids).delete()
             # Check deferred constraints now. At the commit of an outer transaction, the error could not be
             # handled here.
             connections[using].check_constraints()
+            on_delete(deletable)  # Last, because a rollback would not undo its writes to another database.
     except (ProtectedError, RestrictedError, IntegrityError):
         if len(batch) == 1:
             return {batch[0]: JOB_PROTECTED}
-        options: dict[str, Any] = {
-            "include_running": include_running,
-            "include_history": include_history,
-            "before_delete": before_delete,
-        }
         return {
             pk: result
             for job_id in batch
-            for pk, result in delete_job_batch([job_id], using=using, **options).items()
+            for pk, result in _delete_batch([job_id], using, keep_history, on_delete).items()
         }
-    results = dict.fromkeys(states, JOB_RUNNING) | dict.fromkeys(deletable_ids, DELETED)
+    results = {job.pk: JOB_RUNNING for job in found} | dict.fromkeys(deletable_ids, DELETED)
     if rest := set(batch) - results.keys():
         results |= dict.fromkeys(
             rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), JOB_NOT_FOUND

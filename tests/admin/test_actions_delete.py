@@ -2,14 +2,20 @@
 
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import pytest
+from django.contrib.admin.models import DELETION, LogEntry
 from django.db import connection
 from django.test import Client
 
-from django_pgqueue.models import Failure, Job, Rejection
+from django_pgqueue import chain, operations
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.models import Event, Failure, Job, Prerequisite, Rejection
+from testproject.shop.tasks import echo
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
@@ -24,7 +30,7 @@ def test_deleting_job_removes_its_failures_but_keeps_rejected_write_records(
     Failure.objects.create(job=other, generation=1, kind="error")
     Rejection.objects.create(job_id=job.pk, generation=1, action="complete", verdict="superseded")
     page = superuser_client.get(f"{JOBS}{job.pk}/delete/").content.decode()
-    assert "1000+ failures" in page
+    assert "delete 1 job with its failures" in page
     assert len(page) < 30_000
     superuser_client.post(f"{JOBS}{job.pk}/delete/", {"post": "yes"})
     assert list(Job.objects.all()) == [other]
@@ -32,17 +38,97 @@ def test_deleting_job_removes_its_failures_but_keeps_rejected_write_records(
     assert Rejection.objects.count() == 1
 
 
-def test_deleting_running_job_shows_warning(superuser_client: Client, make_job: MakeJob) -> None:
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("way", ["button", "action", "operation"])
+def test_every_way_cancels_dependents_and_refuses_running_jobs(
+    superuser_client: Client,
+    make_job: MakeJob,
+    run_action: RunAction,
+    caplog: pytest.LogCaptureFixture,
+    way: str,
+) -> None:
+    def delete(job: Job) -> str:
+        if way == "button":
+            return superuser_client.post(f"{JOBS}{job.pk}/delete/", {"post": "yes"}, follow=True).text
+        if way == "action":
+            return run_action(superuser_client, "delete_selected", job, post="yes")[0]
+        return operations.delete(job, by="boss").message
+
+    caplog.set_level("INFO", "django_pgqueue")
+    steps = chain(*(echo.s(text) for text in "abcd")).enqueue()
+    job = Job.objects.get(pk=steps[1].id)
+    Event.objects.create(job_id=job.pk, generation=0, kind="released")
+    Rejection.objects.create(job_id=job.pk, generation=0, action="complete", verdict="superseded")
+    delete(job)
+    assert "the job is running: cancel it" in delete(make_job("running"))
+    states = Job.objects.order_by("pk").values_list("state", flat=True)
+    assert list(states) == ["ready", "cancelled", "cancelled", "running"]
+    assert not Prerequisite.objects.filter(job_id=job.pk).exists()
+    assert caplog.messages.count("1 jobs deleted by boss") == 1
+    is_admin = way != "operation"
+    assert Event.objects.exists() == Rejection.objects.exists() == is_admin
+    entries = LogEntry.objects.values_list("object_id", "object_repr", "action_flag")
+    assert list(entries) == ([(str(job.pk), str(job), DELETION)] if is_admin else [])
+
+
+def test_running_job_has_no_delete_button_or_confirmation(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction
+) -> None:
     job = make_job("running")
-    assert (
-        "1 job is running. It may keep running"
-        in superuser_client.get(f"{JOBS}{job.pk}/delete/").content.decode()
-    )
-    data = {"action": "delete_selected", "index": "0", "_selected_action": str(job.pk)}
-    assert "1 job is running. It may keep running" in superuser_client.post(JOBS, data).content.decode()
-    assert Job.objects.count() == 1
-    superuser_client.post(f"{JOBS}{job.pk}/delete/", {"post": "yes"})
-    assert Job.objects.count() == 0
+    page = superuser_client.get(f"{JOBS}{job.pk}/delete/", follow=True).text
+    assert "the job is running: cancel it" in page and "/delete/" not in page
+    assert "the job is running: cancel it" in run_action(superuser_client, "delete_selected", job)[0]
+
+
+def test_only_the_jobs_that_the_confirmation_counted_are_deleted(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    done, running = make_job("done"), make_job("running", has_dependents=True)
+    data = {"action": "delete_selected", "select_across": "1", "_selected_action": done.pk}
+    page = superuser_client.post(JOBS, data)
+    assert "delete 1 job with" in page.text and "1 job is running and will not be deleted" in page.text
+    assert "Dependent jobs" not in page.text
+    Job.objects.update(state="done", lease_until=None)
+    superuser_client.post(JOBS, {**data, **page.context["hidden"], "post": "yes"})
+    assert list(Job.objects.all()) == [running]
+
+
+def test_confirmation_mentions_dependents(superuser_client: Client) -> None:
+    first, _ = chain(echo.s("a"), echo.s("b")).enqueue()
+    data = {"action": "delete_selected", "_selected_action": first.id}
+    for page in (superuser_client.get(f"{JOBS}{first.id}/delete/"), superuser_client.post(JOBS, data)):
+        assert "Dependent jobs that are still waiting will be cancelled" in page.text
+
+
+def test_deletion_in_a_popup_closes_the_popup(superuser_client: Client, make_job: MakeJob) -> None:
+    url = f"{JOBS}{make_job().pk}/delete/?_to_field=id&_popup=1"
+    assert 'name="_popup"' in superuser_client.get(url).text
+    assert "popup_response.js" in superuser_client.post(url, {"post": "yes", "_popup": "1"}).text
+
+
+@pytest.mark.django_db(transaction=True)
+def test_failed_batch_leaves_earlier_batches_deleted(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_pgqueue.operations.jobs.DELETE_BATCH_SIZE", 1)
+    first, second = make_job(), make_job()
+    with (
+        patch.object(JobAdmin, "log_deletions", side_effect=[None, RuntimeError]),
+        pytest.raises(RuntimeError),
+    ):
+        run_action(superuser_client, "delete_selected", first, second, post="yes")
+    assert list(Job.objects.all()) == [second]
+
+
+def test_deletion_stops_at_the_time_limit(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_pgqueue.operations.jobs.DELETE_BATCH_SIZE", 1)
+    monkeypatch.setattr("django_pgqueue.admin.actions.REQUEST_TIME_LIMIT", timedelta(0))
+    assert run_action(superuser_client, "delete_selected", make_job(), make_job(), post="yes") == [
+        "1 job deleted.",
+        "1 job not deleted: not processed within the time limit; run the action again.",
+    ]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -85,17 +171,18 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
 
 @pytest.mark.django_db(transaction=True)
 def test_delete_skips_and_reports_locked_job(
-    superuser_client: Client, make_job: MakeJob, run_action: RunAction
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held, free = make_job("running"), make_job("running")
+    monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_RETRY_DELAYS", (0.0, 0.01))
+    held, free = make_job("ready"), make_job("ready")
     with psycopg.connect(**connection.get_connection_params()) as session:
         session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held.pk])
         assert run_action(superuser_client, "delete_selected", held, free, post="yes") == [
             "1 job deleted.",
-            "1 job not deleted: locked by another transaction; try again.",
+            "1 job not deleted: the job's row is locked; try again.",
         ]
         response = superuser_client.post(f"{JOBS}{held.pk}/delete/", {"post": "yes"}, follow=True)
-        assert "The job is locked by another transaction. Try again." in map(
+        assert "1 job not deleted: the job's row is locked; try again." in map(
             str, response.context["messages"]
         )
     assert list(Job.objects.all()) == [held]
@@ -122,11 +209,11 @@ def test_delete_skips_and_reports_job_referenced_by_foreign_key(
         )
     try:
         page = superuser_client.post(f"{JOBS}{jobs[1].pk}/delete/", {"post": "yes"}, follow=True)
-        assert "The job cannot be deleted because other objects reference it." in page.content.decode()
+        assert "1 job not deleted: a foreign key protects the job from deletion" in page.content.decode()
         messages = " ".join(run_action(superuser_client, "delete_selected", *jobs, post="yes"))
         assert (
             "2 jobs deleted" in messages
-            and "1 job not deleted: referenced by protected related objects" in messages
+            and "1 job not deleted: a foreign key protects the job from deletion" in messages
         )
         assert list(Job.objects.all()) == [jobs[1]]
     finally:

@@ -70,7 +70,6 @@ def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -
             f"{JOBS}?queue={XSS_PAYLOAD}",
             f"{JOBS}?state={XSS_PAYLOAD}",
             f"{JOBS}{xss_job.pk}/change/",
-            f"{JOBS}{xss_job.pk}/delete/",
             f"{JOBS}{xss_job.pk}/history/",
             f"{BASE}failure/",
             f"{BASE}failure/?q={XSS_PAYLOAD}",
@@ -89,6 +88,8 @@ def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -
     assert worker is not None
     pages.append(superuser_client.get(worker[1]))
     pages.append(superuser_client.post(f"{JOBS}{xss_job.pk}/cancel/", follow=True))
+    Job.objects.update(state="cancelled", lease_until=None)  # A running job cannot be deleted.
+    pages.append(superuser_client.get(f"{JOBS}{xss_job.pk}/delete/"))
     data = {"action": "delete_selected", "index": "0", "_selected_action": str(xss_job.pk), "x": XSS_PAYLOAD}
     pages.append(superuser_client.post(JOBS, data))
     for page in pages:

@@ -70,7 +70,8 @@ def test_pages_render_for_unusual_field_values(
         f"{BASE}event/",
         f"{BASE}event/{Event.objects.get().pk}/change/",
     ):
-        assert superuser_client.get(url).status_code == 200
+        is_refused = job.state == "running" and url.endswith("/delete/")
+        assert superuser_client.get(url, follow=is_refused).status_code == 200
 
 
 def test_job_page_renders_with_huge_numbers_or_deeply_nested_arguments(

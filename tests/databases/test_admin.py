@@ -4,6 +4,7 @@ import re
 from html import unescape
 
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.db import connections
 
 from django_pgqueue.models import Job, LimitState, Queue, Schedule, Worker
@@ -80,6 +81,16 @@ def test_action_changes_only_the_database_in_the_url(admin_client, job_id, page,
     assert get_states(job_id) == ["failed", state]
     assert "Database: <strong>other</strong>" in response.text
     assert len(response.redirect_chain) == 1
+
+
+def test_admin_log_in_another_database_records_only_deleted_jobs(admin_client, job_id):
+    free = Job.objects.using("other").create(task=echo.module_path)
+    with connections["other"].cursor() as cursor:
+        cursor.execute("CREATE TABLE upload (job_id bigint REFERENCES django_pgqueue_job)")
+        cursor.execute("INSERT INTO upload VALUES (%s)", [job_id])
+    data = {"action": "delete_selected", "post": "yes", "_selected_action": [job_id, free.pk]}
+    admin_client.post(f"{APP}job/?database=other", data)
+    assert [entry.object_id for entry in LogEntry.objects.all()] == [str(free.pk)]
 
 
 def test_queue_and_schedule_actions_use_the_database_in_the_url(admin_client):

@@ -15,7 +15,6 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from django_pgqueue import JobContext, operations, task
-from django_pgqueue.admin.actions import delete_job
 from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job, Schedule, ScheduleRun
@@ -56,7 +55,7 @@ DELETIONS: dict[str, Callable[[], object]] = {
     "worker": lambda: JobPruner(using="default", rules=get_retention_rules(Options())).run_once(),
     "prune command": lambda: run_command("prune"),
     "operations": lambda: operations.delete_many(Job.objects.all()),
-    "admin": lambda: [delete_job(job) for job in Job.objects.all()],
+    "model": lambda: [job.delete() for job in Job.objects.all()],
     "queryset": lambda: Job.objects.filter(failures=None).delete(),
 }
 
