@@ -10,6 +10,7 @@ from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_comparison
 from .fleet import measure_fleet
 from .memory import measure_memory
+from .monitoring import measure_monitoring
 from .overhead import measure_overhead
 from .pruning import measure_pruning
 from .publish import PUBLISHED_RESULTS, update_pages
@@ -23,6 +24,7 @@ BENCHMARKS = {
     "rate-limits": measure_rate_limits,
     "pruning": measure_pruning,
     "fleet": measure_fleet,
+    "monitoring": measure_monitoring,
 }
 
 

@@ -43,6 +43,7 @@ class WorkloadSizes:
     snapshot_jobs: int = 100_000
     memory_rounds: int = 5
     jobs_per_child: int = 25
+    monitored_jobs: int = 2_000_000
 
 
 QUICK = WorkloadSizes(
@@ -59,6 +60,7 @@ QUICK = WorkloadSizes(
     snapshot_jobs=2_000,
     memory_rounds=1,
     jobs_per_child=3,
+    monitored_jobs=2_000,
 )
 
 
