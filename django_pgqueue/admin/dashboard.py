@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from django.contrib import admin
@@ -20,10 +21,12 @@ from ..db.routing import format_command, get_queue_database
 from ..formatting import format_duration
 from ..models import Dashboard
 from ..monitoring import health
+from ..monitoring.counts import CappedCount
 from ..monitoring.health import Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import HOUR, Overview, overview
 from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.status import (
+    MAX_LISTED_WORKERS,
     FailureGroup,
     WorkerHealth,
     describe_claimed_jobs,
@@ -100,7 +103,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             data = overview(using=using)
             points = fetch_job_stats_time_series(period.length, step=period.step, using=using)
             # Comparing two days would read the whole statistics table at every refresh.
-            tasks = summarize_tasks(HOUR, statistics_only=True, using=using) if can_view["job"] else []
+            tasks = summarize_tasks(HOUR, using=using) if can_view["job"] else []
     except DatabaseError as error:
         return {"error": first_line_of_error(error), "period": period}
     return {
@@ -122,7 +125,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         ],
         "charts": build_charts(points, period, until=data.at),
         "queues": [
-            _build_queue_row(queue, data)
+            _build_queue_row(queue)
             for queue in sorted(data.queues, key=lambda queue: queue.health not in health.UNHEALTHY_STATUSES)
         ],
         "top_tasks": build_top_tasks_context(tasks),
@@ -147,15 +150,12 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
 
 def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
     statuses = [queue.status for queue in data.queues]
-    blocked = format_job_count(statuses, "blocked")
+    format_total = partial(format_job_count, statuses, more_queues=data.more_queues)
     yield SummaryCard(
         label=_("Ready"),
-        value=format_job_count(statuses, "ready"),
+        value=format_total("ready"),
         note=_("%(scheduled)s scheduled, %(blocked)s blocked")
-        % {
-            "scheduled": format_job_count(statuses, "scheduled"),
-            "blocked": blocked,
-        },
+        % {"scheduled": format_total("scheduled"), "blocked": format_total("blocked")},
         url=admin_url("job_changelist", state="ready"),
     )
     longest = data.longest_running
@@ -163,14 +163,14 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
     started, prefetched = split_running_count(statuses, data.workers)
     yield SummaryCard(
         label=_("Running"),
-        value=format_job_count(statuses, "running"),
+        value=format_total("running"),
         note=describe_claimed_jobs(started, prefetched) if prefetched else note,
         url=admin_url("job_changelist", state="running"),
     )
     failed = sum(queue.failed for queue in data.queues)
     yield SummaryCard(
         label=_("Failed"),
-        value=_format_failed_count(failed, data),
+        value=format_total("failed"),
         note=_("no further retries") if failed else "",
         url=admin_url("job_changelist", state="failed"),
         severity="warning" if any(queue.failed and queue.hour.failed for queue in data.queues) else "",
@@ -196,7 +196,7 @@ def _build_longest_wait_card(data: Overview) -> SummaryCard:
 def _build_rejected_completions_card(data: Overview) -> SummaryCard:
     return SummaryCard(
         label=_("Rejected completions"),
-        value=str(data.rejected_completions),
+        value=str(CappedCount(data.rejected_completions, is_partial=data.more_rejections)),
         note=_("in the last hour"),
         url=admin_url("rejection_changelist", action="completions"),
         severity="warning" if data.rejected_completions else "",
@@ -205,24 +205,20 @@ def _build_rejected_completions_card(data: Overview) -> SummaryCard:
 
 def _build_worker_count_card(data: Overview) -> SummaryCard:
     counts = Counter(worker.health for worker in data.workers)
+    # Dead workers come last, so all live workers were read if a dead one was.
+    is_partial = len(data.workers) == MAX_LISTED_WORKERS and not counts[WorkerHealth.DEAD]
     return SummaryCard(
         label=_("Workers"),
-        value=str(counts[WorkerHealth.ALIVE]),
+        value=str(CappedCount(counts[WorkerHealth.ALIVE], is_partial)),
         note=", ".join(f"{counts[state]} {state.label}" for state in WorkerHealth if counts[state]),
         url=admin_url("worker_changelist"),
         severity="" if counts[WorkerHealth.ALIVE] else "critical",
     )
 
 
-def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
-    status = queue.status
-    counts_by_state = {
-        "ready": format_job_count([status], "ready"),
-        "running": format_job_count([status], "running"),
-        "blocked": format_job_count([status], "blocked"),
-        "scheduled": format_job_count([status], "scheduled"),
-        "failed": _format_failed_count(queue.failed, data),
-    }
+def _build_queue_row(queue: QueueOverview) -> dict[str, Any]:
+    states = ("ready", "running", "blocked", "scheduled", "failed")
+    counts_by_state = {state: format_job_count([queue.status], state) for state in states}
     return {
         "queue": queue,
         "url": admin_url("job_changelist", queue=queue.name),
@@ -231,10 +227,6 @@ def _build_queue_row(queue: QueueOverview, data: Overview) -> dict[str, Any]:
             for state, count in counts_by_state.items()
         ],
     }
-
-
-def _format_failed_count(count: int, data: Overview) -> str:
-    return f"{count}+" if data.is_failed_count_partial else str(count)
 
 
 def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:

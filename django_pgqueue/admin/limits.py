@@ -18,10 +18,10 @@ from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
-from ..monitoring.backlog import rank_limit_keys_by_blocked_jobs
+from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
 from ..monitoring.stalls import fetch_stalled_limits
-from ..monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus, format_limit_rule, limit_status
+from ..monitoring.status import LimitStatus, fetch_limit_settings, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
@@ -29,15 +29,6 @@ from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, render_details
-
-
-def format_capped_count(count: int) -> str:
-    """Format a job count, or return "over N" if it exceeds `MAX_COUNTED_PER_LIMIT`."""
-    return (
-        str(count)
-        if count <= MAX_COUNTED_PER_LIMIT
-        else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
-    )
 
 
 @admin.display(description=gettext_lazy("key"))
@@ -53,10 +44,9 @@ def _classify_limit(limit: Any) -> tuple[str, str, str]:
         return "failed", _("stalled"), describe_stalled_limit(limit.stall)
     if status.concurrency == 0:
         return "scheduled", _("paused"), _("The concurrency is 0, so no job is unblocked.")
-    counts = _("%(active)s active, %(blocked)s blocked") % {
-        "active": format_capped_count(status.active),
-        "blocked": format_capped_count(status.blocked),
-    }
+    if limit.active.value is None:
+        return "cancelled", _("unknown"), ""
+    counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
     if status.is_full or status.next_token_in is not None:
         return "attention" if status.blocked else "done", _("reached"), counts
     if status.active or status.blocked:
@@ -74,16 +64,16 @@ def limit_state(limit: Any) -> str:
 @admin.display(description=gettext_lazy("active jobs"))
 def active_job_count(limit: Any) -> str:
     """Show the number of ready and running jobs that count towards the limit."""
-    return format_capped_count(limit.status.active)
+    return str(limit.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
 def blocked_job_count(limit: Any) -> str:
     """Show the number of jobs blocked by the limit, as a link to those jobs."""
-    if not limit.status.blocked:
+    if limit.blocked.value == 0:
         return "0"
     url = display.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
-    return display.render_link(url, format_capped_count(limit.status.blocked), css_class="pgqueue-count")
+    return display.render_link(url, str(limit.blocked), css_class="pgqueue-count")
 
 
 @admin.display(description=gettext_lazy("effective limit"))
@@ -176,7 +166,9 @@ class LimitChangeList(BoundedChangeList):
 
     def select_matching_ids(self, limit: int) -> list[Any]:
         """Return the matching keys, ordered by their blocked jobs and then by key."""
-        ranked = rank_limit_keys_by_blocked_jobs(limit=self.max_ranked_keys, using=self.queryset.db)
+        ranked = []
+        with give_up_on_slow_count(self.queryset.db):
+            ranked = rank_limit_keys_by_blocked_jobs(limit=self.max_ranked_keys, using=self.queryset.db)
         matching = set(self.queryset.filter(pk__in=ranked).values_list("pk", flat=True))
         first = super().select_matching_ids(limit)
         return list(dict.fromkeys([*(key for key in ranked if key in matching), *first]))[:limit]
@@ -227,9 +219,7 @@ class LimitAdmin(StatusPageAdmin):
 
     def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
         """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
-        limits = _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
-        # The order of `ids` can be an estimate. It still decides between counts that have reached their cap.
-        return sorted(limits, key=lambda limit: limit.status.blocked, reverse=True)
+        return _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return the limit with its status attached, or None if it does not exist."""
@@ -250,9 +240,14 @@ class LimitAdmin(StatusPageAdmin):
 
 
 def _attach_status_to_limits(limits: list[Any]) -> list[Any]:
-    statuses = limit_status([limit.key for limit in limits], using=get_queue_database())
-    stalled = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=get_queue_database())
+    keys, using = [limit.key for limit in limits], get_queue_database()
+    counted, stalled = [], []
+    with give_up_on_slow_count(using):
+        stalled = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=using)
+        counted = limit_status(keys, using=using)
     stalls = {stall.key: stall for stall in stalled}
-    for limit, status in zip(limits, statuses, strict=True):
+    for limit, status in zip(limits, counted or fetch_limit_settings(keys, using=using), strict=True):
         limit.status, limit.stall = status, stalls.get(limit.key)
+        limit.active = CappedCount(status.active if counted else None)
+        limit.blocked = CappedCount(status.blocked if counted else None)
     return limits

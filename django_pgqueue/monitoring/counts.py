@@ -1,16 +1,55 @@
-"""Count jobs for the admin, the management commands and the metrics, so that they all agree."""
+"""Count jobs for the admin, the management commands and the metrics, so that they all agree.
+
+A count by queue, task or limit key reads all the jobs in a state, and applies the cap to each group afterwards.
+If it stopped early, a large backlog would hide the small groups behind it. Workers never run these queries.
+"""
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
-from django.db.models import QuerySet
+from django.db import OperationalError
+from django.db.models import Count, DurationField, Min, Q, QuerySet, Value
+from django.db.models.functions import Cast, Now
 from django.utils.formats import number_format
+from django.utils.translation import get_language
 from django.utils.translation import gettext as _
+from psycopg.errors import QueryCanceled
+
+from ..constants import State
+from ..db.connections import atomic_with_statement_timeout
+from ..db.errors import get_sqlstate
+from ..jobs.claim import get_queues_with_ready_jobs
+from ..models import Job
+from ..models.querysets import Negated
 
 # Counts are exact up to this number.
 MAX_COUNT = 100_000
+# This leaves a health check or a scrape, which has five seconds, time to finish without exact counts.
+COUNT_TIMEOUT = timedelta(seconds=2)
+MAX_COUNT_AFTER_TIMEOUT = 1_000
+
+# Each condition matches a partial index. No index covers all blocked jobs.
+IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
+AWAITS_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
+OCCUPIES_LIMIT = Q(state__in=(State.READY, State.RUNNING), limit_key__isnull=False)
+# The counts of a queue: the field of `QueueStatus`, the condition, and the order of the condition's index.
+QUEUE_COUNTS: list[tuple[str, Q, Sequence[Any]]] = [
+    ("ready", Q(state=State.READY), (Negated("priority"), "pk")),
+    ("running", Q(state=State.RUNNING), ("pk",)),
+    ("expired", Q(state=State.RUNNING, lease_until__lt=Now()), ("pk",)),
+    ("scheduled", Q(state=State.SCHEDULED), ("run_after",)),
+    ("overdue", Q(state=State.SCHEDULED, run_after__lt=Now()), ("run_after",)),
+    ("blocked", IS_BLOCKED_BY_LIMIT, ("limit_key",)),
+    ("blocked", AWAITS_PREREQUISITES, ("pk",)),
+    ("failed", Q(state=State.FAILED), ("pk",)),
+]
+DELAYS = {"expired": Now() - Min("lease_until"), "overdue": Now() - Min("run_after")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,17 +58,107 @@ class CappedCount:
 
     Attributes:
         value: The number, or None if counting timed out. Above MAX_COUNT, it is a lower bound.
+        is_partial: Whether only some rows were counted, so that a smaller value is a lower bound too.
     """
 
     value: int | None
+    is_partial: bool = False
 
     def __str__(self) -> str:
         if self.value is None:
             return _("unknown")
-        number = number_format(min(self.value, MAX_COUNT), use_l10n=True, force_grouping=True)
-        return f"{number}+" if self.value > MAX_COUNT else number
+        shown = min(self.value, MAX_COUNT)
+        # Commands deactivate translation, which leaves no locale to group the digits.
+        number = number_format(shown, use_l10n=True, force_grouping=True) if get_language() else f"{shown:,}"
+        return f"{number}+" if self.is_partial or self.value > MAX_COUNT else number
 
 
 def count_rows(rows: QuerySet[Any]) -> int:
     """Count the rows, and stop at one more than MAX_COUNT."""
     return rows.order_by().values("pk")[: MAX_COUNT + 1].count()
+
+
+@contextmanager
+def give_up_on_slow_count(using: str) -> Iterator[None]:
+    """Skip the rest of the block if a statement exceeds COUNT_TIMEOUT. An enclosing transaction stays usable."""
+    try:
+        with atomic_with_statement_timeout(using, COUNT_TIMEOUT):
+            yield
+    except OperationalError as error:
+        if get_sqlstate(error) != QueryCanceled.sqlstate:
+            raise
+
+
+@dataclass(frozen=True, slots=True)
+class GroupedCounts:
+    """The result of counting named sets of jobs in one statement, grouped by a column such as the queue.
+
+    Attributes:
+        counts: The number of jobs by the column's value and the set's name, up to one more than MAX_COUNT.
+        delays: The longest delay of the expired and of the overdue jobs, with the same two keys.
+    """
+
+    counts: dict[str, Counter[str]]
+    delays: dict[tuple[str, str], timedelta | None]
+
+
+def _count_by(column: str, job_sets: Iterable[tuple[str, QuerySet[Any]]]) -> GroupedCounts:
+    # Unlike OR, a union lets PostgreSQL count a set from its index, without reading the table.
+    first, *others = (
+        jobs.order_by()
+        .values_list(column)
+        .annotate(
+            name=Value(name), count=Count("*"), delay=DELAYS.get(name, Cast(Value(None), DurationField()))
+        )
+        for name, jobs in job_sets
+    )
+    result = GroupedCounts(defaultdict(Counter), {})
+    for group, name, count, delay in first.union(*others, all=True):
+        result.counts[group][name] = min(result.counts[group][name] + count, MAX_COUNT + 1)
+        result.delays[group, name] = delay
+    return result
+
+
+def count_jobs_by_queue(
+    names: Sequence[str] | None, *, max_queues: int, using: str
+) -> tuple[GroupedCounts, bool]:
+    """Return the QUEUE_COUNTS of the named queues, or of all queues, and whether counting timed out.
+
+    Health checks matter most when the backlog is too large to count. After a timeout, the result therefore has lower
+    bounds, from the start of each index and from the first ready jobs of up to `max_queues` queues.
+    """
+    jobs = Job.objects.using(using)
+    selected = jobs if names is None else jobs.filter(queue__in=names)
+    with give_up_on_slow_count(using):
+        job_sets = [(name, selected.filter(condition)) for name, condition, _order in QUEUE_COUNTS]
+        return _count_by("queue", job_sets), False
+    each_queue = [Q(queue=name) for name in names or get_queues_with_ready_jobs(using=using)[:max_queues]]
+    job_sets = [
+        (name, jobs.filter(pk__in=jobs.filter(condition, scope).order_by(*order)[:MAX_COUNT_AFTER_TIMEOUT]))
+        for name, condition, order in QUEUE_COUNTS
+        for scope in (each_queue if name == "ready" else [Q()])
+    ]
+    return _count_by("queue", job_sets), True
+
+
+def count_backlog_by_task(*, using: str) -> dict[str, Counter[str]]:
+    """Return the number of "ready" and of "blocked" jobs by task."""
+    # No index contains the task, so a single pass over the table is faster than a union.
+    jobs = Job.objects.using(using).filter(Q(state=State.READY) | IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for task, state, count in jobs.order_by().values_list("task", "state").annotate(count=Count("*")):
+        counts[task][state] = min(count, MAX_COUNT + 1)
+    return counts
+
+
+def count_jobs_by_limit(keys: Sequence[str], *, using: str) -> dict[str, Counter[str]]:
+    """Return the number of "active" and of "blocked" jobs of each limit key."""
+    jobs = Job.objects.using(using).filter(limit_key__in=keys)
+    job_sets = [("active", jobs.filter(OCCUPIES_LIMIT)), ("blocked", jobs.filter(IS_BLOCKED_BY_LIMIT))]
+    return _count_by("limit_key", job_sets).counts
+
+
+def rank_limit_keys_by_blocked_jobs(*, limit: int, using: str) -> list[str]:
+    """Return up to `limit` keys of limits that block jobs, starting with the key that blocks the most."""
+    keys = Job.objects.using(using).filter(IS_BLOCKED_BY_LIMIT).values_list("limit_key")
+    return [key for key, _count in keys.annotate(count=Count("*")).order_by("-count", "limit_key")[:limit]]

@@ -12,10 +12,12 @@ from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
 from ..policies.queues import IS_PAUSED
-from .status import MAX_COUNTED_JOBS, MAX_LISTED_QUEUES
+from .status import MAX_LISTED_QUEUES
 
 # The queue name under which work is counted if any worker can do it.
 ANY_QUEUE = ""
+# Autoscalers poll often, and reach their largest fleet long before the cap of `monitoring.counts`.
+MAX_COUNTED_JOBS = 10_000
 MAX_CHECKED_LIMITS = 500
 MAX_CHECKED_DEPENDENTS = 500
 MAX_CHECKED_PREREQUISITES = 20

@@ -31,6 +31,7 @@ from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import IS_PAUSED, SHOWN_STATE
 from ..policies.workflows import find_failed_prerequisites
+from .counts import OCCUPIES_LIMIT, CappedCount, count_rows
 from .history import (
     MAX_SHOWN_RELATED_JOBS,
     Attempt,
@@ -51,7 +52,7 @@ from .history import (
     get_events_for_claim,
     get_job_wait_start_time,
 )
-from .status import MAX_COUNTED_PER_LIMIT, fetch_workers, limit_status
+from .status import fetch_limit_settings, fetch_workers
 
 # If a job has been ready for longer than this, explain why no worker has claimed it.
 EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
@@ -349,27 +350,19 @@ def _get_cancelling_actor(records: JobHistoryRecords) -> str:
 
 
 def _describe_blocking_limit(job: Any, using: str) -> Iterator[JobHistoryMessage]:
-    (limit,) = limit_status([job.limit_key], using=using)
+    (limit,) = fetch_limit_settings([job.limit_key], using=using)
+    active_jobs = Job.objects.using(using).filter(OCCUPIES_LIMIT, limit_key=limit.key)
     reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if not limit.is_known:
         yield _build_history_message(
             _("blocked: waiting for a worker to check the limit {limit}"), limit=limit.key
         )
-    elif limit.is_full:
-        active = (
-            str(limit.active)
-            if limit.active <= MAX_COUNTED_PER_LIMIT
-            else _("over %(count)s") % {"count": MAX_COUNTED_PER_LIMIT}
-        )
+    elif limit.concurrency is not None and (active := count_rows(active_jobs)) >= limit.concurrency:
         template = _(
             "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
         )
         yield _build_history_message(
-            template, active=active, concurrency=str(limit.concurrency), limit=reference
-        )
-        # This condition matches the index pgqueue_job_limited.
-        active_jobs = Job.objects.using(using).filter(
-            limit_key=limit.key, state__in=(State.READY, State.RUNNING)
+            template, active=str(CappedCount(active)), concurrency=str(limit.concurrency), limit=reference
         )
         yield from _describe_jobs_occupying_limit(active_jobs, job.clock)
     elif limit.next_token_in is not None:

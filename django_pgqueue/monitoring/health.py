@@ -15,17 +15,10 @@ from ..conf import Thresholds
 from ..constants import FailureKind
 from ..db.routing import format_command
 from ..formatting import format_duration
+from .counts import CappedCount
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
-from .status import (
-    MAX_COUNTED_BLOCKED_JOBS,
-    FailureGroup,
-    QueueStatus,
-    WorkerHealth,
-    WorkerStatus,
-    format_capped_count,
-    format_job_count,
-)
+from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_job_count
 
 
 class QueueHealth(TextChoices):
@@ -130,7 +123,7 @@ def _describe_queue_without_worker(
     else:
         reason = _("no worker is alive")
     due = queue.ready + queue.overdue
-    if not due:
+    if not due or queue.has_count_timed_out:
         return reason
     text = ngettext(
         "%(reason)s; %(count)s job has been due for %(time)s",
@@ -151,7 +144,7 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
         queue.expired,
     )
     return text % {
-        "count": format_job_count([queue], "expired"),
+        "count": CappedCount(queue.expired, is_partial="expired" in queue.capped_counts),
         "time": format_duration(queue.expired_for or timedelta(0)),
     }
 
@@ -431,7 +424,7 @@ def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:
         "job": limit.longest_running.job_id,
         "key": limit.key,
         "time": format_duration(limit.longest_running.age),
-        "count": format_capped_count(limit.blocked, MAX_COUNTED_BLOCKED_JOBS),
+        "count": CappedCount(limit.blocked),
     }
 
 
@@ -475,7 +468,7 @@ def find_frequent_failure_problems(
                 kind=FAILURES,
                 subject=group.task,
                 text=text
-                % {"task": group.task or _("Unknown task"), "count": group.count, "what": group.cause},
+                % {"task": group.task or _("Unknown task"), "count": group.count_label, "what": group.cause},
                 hint=_("fix the cause, then retry the failed jobs"),
             )
 

@@ -17,8 +17,7 @@ from ..conf import Thresholds
 from ..constants import ALL_QUEUES, JobWriteKind
 from ..db.routing import get_queue_database
 from ..db.sql import OWN_STATEMENT
-from ..models import Failure, Rejection
-from ..models.failure import IS_PERMANENT
+from ..models import Rejection
 from . import health, stalls
 from .health import OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
@@ -29,7 +28,6 @@ from .status import (
     FailureGroup,
     QueueStatus,
     WorkerStatus,
-    count_failed_jobs,
     fetch_failure_groups,
     fetch_queue_statuses,
     fetch_workers,
@@ -49,13 +47,12 @@ class Overview:
         at: The database time when the overview was built.
         queues: The job counts, statistics and health of each queue, ordered by name.
         more_queues: Whether queues were omitted because there are more than 500.
-        is_failed_count_partial: Whether the queues may have more failed jobs than were counted.
-            Only the 2,000 jobs that failed most recently are counted.
         longest_running: The job whose current attempt has run for the longest time, if any.
         oldest_blocked: The job that has waited longest for a limit or for prerequisites, if any.
         stalled_limits: Up to 20 concurrency limits that long-running jobs occupy while other jobs wait.
         schedules: The schedules that are due, have an error or whose latest finished job failed.
         rejected_completions: The last hour's rejected completions, among the newest 2,000 rejections.
+        more_rejections: Whether the last hour may have further rejections.
         workers: The registered workers, most recently seen first.
         failures: The last hour's failures, grouped by task and cause.
         more_failures: Whether `failures` covers only the newest 2,000 failures.
@@ -68,12 +65,12 @@ class Overview:
     at: datetime
     queues: tuple[QueueOverview, ...]
     more_queues: bool
-    is_failed_count_partial: bool
     longest_running: JobWithAge | None
     oldest_blocked: JobWithAge | None
     stalled_limits: tuple[StalledConcurrencyLimit, ...]
     schedules: tuple[ScheduleHealth, ...]
     rejected_completions: int
+    more_rejections: bool
     workers: tuple[WorkerStatus, ...]
     failures: tuple[FailureGroup, ...]
     more_failures: bool
@@ -88,7 +85,8 @@ def overview(
 ) -> Overview:
     """Return the current status of queues and workers, with any problems found.
 
-    The data comes from the workers' statistics and from queries that read a bounded number of jobs.
+    Jobs are counted as in `queue_status()`. The other data comes from the workers' statistics and from queries
+    that read a bounded number of rows.
 
     Args:
         names: The queues to include. Defaults to all queues. Workers, failures, schedules and the oldest
@@ -106,11 +104,11 @@ def overview(
                 print(problem.severity, problem.text, problem.hint)
     """
     using, thresholds = get_queue_database(using), thresholds or conf.get_health_thresholds()
-    schedules = _fetch_schedules(using)
-    worker_statuses = fetch_workers(using=using)
-    queues_by_name = fetch_queue_overviews(
-        names, thresholds=thresholds, workers=worker_statuses, schedules=schedules, using=using
+    schedules = stalls.fetch_due_or_failing_schedules(
+        schedules_enabled=conf.are_schedules_enabled(), using=using
     )
+    worker_statuses = fetch_workers(using=using)
+    queues_by_name = fetch_queue_overviews(names, thresholds=thresholds, workers=worker_statuses, using=using)
     queues_by_name.pop(ALL_QUEUES, None)
     more_queues = len(queues_by_name) > MAX_LISTED_QUEUES
     at = fetch_database_time(using)
@@ -134,6 +132,7 @@ def overview(
         oldest = _get_oldest_job([oldest_blocked.get(name), *stalled_jobs])
         queues.append(replace(queue, longest_running=longest_running.get(name), oldest_blocked=oldest))
     failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
+    rejections = _count_recent_rejections(using)
     snapshot = _fetch_oldest_snapshot(using)
     has_orphaned_jobs = any(
         queue.status.expired for queue in queues_by_name.values()
@@ -152,15 +151,12 @@ def overview(
         at=at,
         queues=tuple(queues),
         more_queues=more_queues,
-        is_failed_count_partial=Failure.objects.using(using)
-        .filter(IS_PERMANENT)
-        .order_by("-pk")[MAX_SCANNED_ROWS:]
-        .exists(),
         longest_running=_get_oldest_job(queue.longest_running for queue in queues),
         oldest_blocked=_get_oldest_job(queue.oldest_blocked for queue in queues),
         stalled_limits=tuple(stalled_limits),
         schedules=tuple(schedules),
-        rejected_completions=_count_recent_rejected_completions(using),
+        rejected_completions=rejections["completions"],
+        more_rejections=rejections["all"] == MAX_SCANNED_ROWS,
         workers=tuple(worker_statuses),
         failures=tuple(failures),
         more_failures=scanned_failures >= MAX_SCANNED_ROWS,
@@ -176,23 +172,17 @@ def fetch_queue_overviews(
     *,
     thresholds: Thresholds | None = None,
     workers: Sequence[WorkerStatus] | None = None,
-    schedules: Sequence[ScheduleHealth] | None = None,
     using: str,
 ) -> dict[str, QueueOverview]:
     """Return the counts, statistics and health of queues by name, without their oldest jobs.
 
     Every page and command gets a queue's health from this function. `names` defaults to all queues that are in use.
-    The entry "*" records a pause of all queues. Pass `workers` and `schedules` if they are already loaded.
+    The entry "*" records a pause of all queues. Pass `workers` if they are already loaded.
     """
     thresholds = thresholds or conf.get_health_thresholds()
     workers = fetch_workers(using=using) if workers is None else workers
-    schedules = _fetch_schedules(using) if schedules is None else schedules
     hour, five_minutes = fetch_recent_stats(HOUR, using=using), fetch_recent_stats(FIVE_MINUTES, using=using)
-    failed_counts = count_failed_jobs(
-        extra_job_ids=[schedule.failed_job_id for schedule in schedules if schedule.failed_job_id],
-        using=using,
-    )
-    statuses = _fetch_queue_statuses_by_name(names, recently_used={*hour, *failed_counts} - {""}, using=using)
+    statuses = _fetch_queue_statuses_by_name(names, recently_used={*hour} - {""}, using=using)
     queues = {}
     for name, status in statuses.items():
         hour_stats = hour.get(name, RecentQueueStats(period=HOUR))
@@ -210,7 +200,7 @@ def fetch_queue_overviews(
             served_by=tuple(worker.id for worker in workers if worker.serves(name)),
             health=queue_health,
             reason=reason,
-            failed=failed_counts.get(name, 0),
+            failed=status.failed,
         )
     return queues
 
@@ -220,10 +210,6 @@ def is_queue_in_use(queue: QueueOverview) -> bool:
     has_settings = queue.status.paused_at or queue.status.concurrency
     has_statistics = queue.hour != RecentQueueStats(period=HOUR)
     return bool(queue.status.is_known or has_settings or queue.failed or has_statistics)
-
-
-def _fetch_schedules(using: str) -> list[ScheduleHealth]:
-    return stalls.fetch_due_or_failing_schedules(schedules_enabled=conf.are_schedules_enabled(), using=using)
 
 
 def _fetch_queue_statuses_by_name(
@@ -247,10 +233,11 @@ def _get_oldest_job(jobs: Iterable[JobWithAge | None]) -> JobWithAge | None:
     return max((job for job in jobs if job is not None), key=lambda job: job.age, default=None)
 
 
-def _count_recent_rejected_completions(using: str) -> int:
+def _count_recent_rejections(using: str) -> dict[str, int]:
     newest = Rejection.objects.using(using).order_by("-pk")[:MAX_SCANNED_ROWS]
-    is_counted = Q(action__in=(JobWriteKind.COMPLETE, JobWriteKind.FAIL), created_at__gt=Now() - HOUR)
-    return int(newest.aggregate(count=Count("pk", filter=is_counted))["count"])
+    is_recent = Q(created_at__gt=Now() - HOUR)
+    is_counted = is_recent & Q(action__in=(JobWriteKind.COMPLETE, JobWriteKind.FAIL))
+    return newest.aggregate(all=Count("pk", filter=is_recent), completions=Count("pk", filter=is_counted))
 
 
 # Select the most recent jobs that were reclaimed after their worker lost its lease. The evidence is either

@@ -205,12 +205,12 @@ def _build_schedule_gauges(overview: Overview) -> Iterator[Metric]:
 def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily(
         "pgqueue_jobs",
-        "Unfinished jobs. The running state includes prefetched jobs.",
+        "Unfinished jobs, up to 100,001. The running state includes prefetched jobs.",
         labels=("queue", "state"),
     )
     failed = GaugeMetricFamily(
         "pgqueue_failed_jobs",
-        "Permanently failed jobs, up to the latest 2,000 across all queues.",
+        "Permanently failed jobs, up to 100,001.",
         labels=("queue",),
     )
     age = GaugeMetricFamily(

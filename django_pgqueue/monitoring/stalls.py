@@ -12,9 +12,11 @@ from ..db.sql import fetch_all
 from ..policies.limits import BLOCKED_JOB_KEY
 from ..policies.queues import IS_PAUSED
 from ..policies.schedules import LATEST_FINISHED_JOB_ID
-from .status import MAX_COUNTED_BLOCKED_JOBS, MAX_SCANNED_ROWS, MAX_SCANNED_RUNNING_JOBS
+from .counts import MAX_COUNT
+from .status import MAX_SCANNED_ROWS, MAX_SCANNED_RUNNING_JOBS
 
 MAX_STALLED_LIMITS = 20
+MAX_SCANNED_BLOCKED_JOBS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,11 +69,11 @@ def fetch_hung_jobs(threshold: timedelta, *, using: str) -> list[JobWithAge]:
 OLDEST_BLOCKED_JOBS = f"""
     SELECT DISTINCT ON (queue) * FROM (
         (SELECT {_BLOCKED_COLUMNS} FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} IS NOT NULL
-         ORDER BY j.limit_key, (-j.priority), j.id LIMIT {MAX_COUNTED_BLOCKED_JOBS})
+         ORDER BY j.limit_key, (-j.priority), j.id LIMIT {MAX_SCANNED_BLOCKED_JOBS})
         UNION ALL
         (SELECT {_BLOCKED_COLUMNS} FROM django_pgqueue_job AS j
          WHERE j.state = 'blocked' AND j.awaits_prerequisites IS NOT NULL
-         ORDER BY j.id LIMIT {MAX_COUNTED_BLOCKED_JOBS})
+         ORDER BY j.id LIMIT {MAX_SCANNED_BLOCKED_JOBS})
     ) AS blocked ORDER BY queue, age DESC, id
 """
 
@@ -99,7 +101,7 @@ class StalledConcurrencyLimit:
 
     Attributes:
         key: The limit key.
-        blocked: The number of jobs that wait for the limit in unpaused queues, capped at 1,001.
+        blocked: The number of jobs that wait for the limit, capped at 100,001.
         longest_running: The job that has occupied the limit for the longest time.
         oldest_blocked: The job that has waited for the longest time.
     """
@@ -126,11 +128,13 @@ STALLED_LIMITS = f"""
                            FROM django_pgqueue_limitstate AS l WHERE l.key = holder.limit_key)
         ORDER BY age DESC LIMIT {MAX_STALLED_LIMITS}
     )
-    SELECT stalled.limit_key, stalled.id, stalled.task, stalled.queue, stalled.age, oldest.*
+    SELECT stalled.limit_key, stalled.id, stalled.task, stalled.queue, stalled.age, oldest.*,
+           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = stalled.limit_key
+                                  LIMIT {MAX_COUNT + 1}) AS counted)
     FROM stalled CROSS JOIN LATERAL (
-        SELECT blocked.*, count(*) OVER () FROM (
+        SELECT blocked.* FROM (
             SELECT {_BLOCKED_COLUMNS} FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = stalled.limit_key
-            ORDER BY (-j.priority), j.id LIMIT {MAX_COUNTED_BLOCKED_JOBS + 1}) AS blocked
+            ORDER BY (-j.priority), j.id LIMIT {MAX_SCANNED_BLOCKED_JOBS}) AS blocked
         WHERE NOT EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (blocked.queue, '*') AND {IS_PAUSED})
         ORDER BY blocked.age DESC, blocked.id LIMIT 1) AS oldest
     WHERE oldest.age > %(threshold)s::interval ORDER BY stalled.age DESC

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -25,16 +25,13 @@ from ..constants import (
 from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES
 from ..models import Worker
-from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY, EFFECTIVE_LIMITS
+from ..policies.limits import EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
+from . import counts
+from .counts import QUEUE_COUNTS, CappedCount, count_jobs_by_limit, count_jobs_by_queue
 
-# Caps that keep the status query cheap on a large table.
-MAX_COUNTED_JOBS = 10_000
-MAX_COUNTED_BLOCKED_JOBS = 1_000
 MAX_LISTED_QUEUES = 500
-
 MAX_LISTED_WORKERS = 500
 MAX_SCANNED_RUNNING_JOBS = 2_000
 # A worker's memory is high from this percentage of its --max-memory.
@@ -43,9 +40,6 @@ HIGH_MEMORY_PERCENT = 80
 # The number of recent rows (such as failures) to read, and the number of failure groups to return.
 MAX_SCANNED_ROWS = 2_000
 MAX_FAILURE_GROUPS = 20
-
-# Applies separately to the active and the blocked jobs of each limit key.
-MAX_COUNTED_PER_LIMIT = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,11 +56,11 @@ class QueueStatus:
 
     `ready` counts jobs that are waiting for a worker, `running` counts jobs that a worker has claimed,
     `scheduled` counts jobs that were deferred to a later time, and `blocked` counts jobs that are waiting for
-    a limit or for prerequisite jobs.
+    a limit or for prerequisite jobs. `failed` counts jobs that have failed permanently.
 
-    Counts are capped: `ready` at 10,001 per queue, `running` and `scheduled` at 10,001 across all queues, and
-    `blocked` at 1,001 each for limits and prerequisites across all queues. `capped_counts` names the counts
-    that reached a cap, such as `("scheduled", "overdue")`. They are lower bounds, even if they are 0.
+    Each count is exact up to 100,000, and is 100,001 beyond that. `capped_counts` names the counts that are lower
+    bounds, such as `("scheduled", "overdue")`. If counting took more than two seconds, `has_count_timed_out` is
+    true, and all counts are lower bounds, even if they are 0.
 
     `expired` counts running jobs with an expired lease. `expired_for` is how long ago the first of those
     leases expired, or `None` if there are none. `overdue` counts scheduled jobs that are already due.
@@ -90,7 +84,9 @@ class QueueStatus:
     oldest_due_age: timedelta | None
     are_all_paused: bool
     at: datetime
+    failed: int = 0
     capped_counts: tuple[str, ...] = ()
+    has_count_timed_out: bool = False
 
     @property
     def is_paused(self) -> bool:
@@ -100,59 +96,22 @@ class QueueStatus:
     @property
     def is_known(self) -> bool:
         """Whether the queue is listed in TASKS or has unfinished jobs. If not, its name may be a typo."""
-        has_jobs = self.ready or self.running or self.scheduled or self.blocked
+        has_jobs = self.ready or self.running or self.scheduled or self.blocked or self.has_count_timed_out
         return self.name == ALL_QUEUES or bool(has_jobs) or self.name in get_configured_queue_names()
 
 
-# Select the status of the named queues or, if `names` is NULL, of all queues that are configured, paused,
-# limited or have jobs. Raw SQL is needed for the loose index scans and the capped counts. Takes no row locks.
-#
-# Up to %(most)s ready jobs are counted per queue, using pgqueue_job_ready. Running and scheduled jobs have
-# the same cap across all queues, and each use their own partial index. Jobs blocked by a limit or by
-# prerequisites have the lower cap %(few)s: the planner underestimates their number, and with a higher cap
-# would sort them all instead of scanning the index. The ready index is ordered by priority, so the oldest
-# ready job is found among the first jobs of each priority. The ready and scheduled counts select only indexed
-# columns, which allows index-only scans.
+# Select the settings of the named queues and, with %(all)s, of all queues that are paused or limited. The index
+# pgqueue_job_ready is ordered by priority, so the oldest ready job is found among the first jobs of each priority.
+# Raw SQL is needed for that loose index scan. Takes no row locks.
 QUEUE_STATUS = f"""
-    WITH ready AS MATERIALIZED ({READY_QUEUES}),
-    found AS MATERIALIZED (
-        (SELECT state, queue, statement_timestamp() - lease_until AS late, false AS awaits_prerequisites
-         FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s)
-        UNION ALL
-        (SELECT 'scheduled', queue, statement_timestamp() - run_after, false
-         FROM django_pgqueue_job WHERE state = 'scheduled' ORDER BY run_after, id LIMIT %(most)s)
-        UNION ALL
-        (SELECT state, queue, NULL, false FROM django_pgqueue_job
-         WHERE state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL
-         ORDER BY limit_key, (-priority), id LIMIT %(few)s)
-        UNION ALL
-        (SELECT state, queue, NULL, true FROM django_pgqueue_job
-         WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
-         ORDER BY id LIMIT %(few)s)
-    ), others AS MATERIALIZED (
-        SELECT state, queue, count(*) AS count, count(*) FILTER (WHERE late > interval '0') AS late_count,
-               max(late) FILTER (WHERE late > interval '0') AS late
-        FROM found GROUP BY state, queue
-    ), capped AS (
-        SELECT unnest(ARRAY['running', 'expired']) FROM others WHERE state = 'running' HAVING sum(count) = %(most)s
-        UNION ALL SELECT 'scheduled' FROM others WHERE state = 'scheduled' HAVING sum(count) = %(most)s
-        UNION ALL SELECT 'overdue' FROM others WHERE state = 'scheduled' HAVING sum(late_count) = %(most)s
-        UNION ALL SELECT DISTINCT 'blocked' FROM found WHERE state = 'blocked'
-                  GROUP BY awaits_prerequisites HAVING count(*) = %(few)s
-    ), wanted AS (
+    WITH wanted AS (
         SELECT unnest(%(names)s::text[]) AS name
-        UNION SELECT name FROM (
-            SELECT queue AS name FROM ready UNION SELECT queue FROM others
-            UNION SELECT name FROM django_pgqueue_queue WHERE paused_at IS NOT NULL OR concurrency IS NOT NULL
-            UNION SELECT unnest(%(always_listed)s::text[])
-        ) AS every WHERE %(names)s::text[] IS NULL
+        UNION SELECT name FROM django_pgqueue_queue WHERE %(all)s AND (paused_at IS NOT NULL OR concurrency IS NOT NULL)
         ORDER BY name LIMIT %(queues)s
     )
     SELECT wanted.name, COALESCE({IS_PAUSED}, false), q.paused_at, q.resume_at, COALESCE(q.paused_by, ''),
-           q.concurrency, ready_jobs.count, COALESCE(running.count, 0), COALESCE(scheduled.count, 0),
-           COALESCE((SELECT count FROM others WHERE state = 'blocked' AND queue = wanted.name), 0),
-           COALESCE(running.late_count, 0), running.late, COALESCE(scheduled.late_count, 0),
-           GREATEST(scheduled.late, (
+           q.concurrency, EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name = '*' AND {IS_PAUSED}),
+           statement_timestamp(), (
                WITH RECURSIVE priorities AS (
                    (SELECT (-priority) AS negated FROM django_pgqueue_job
                     WHERE state = 'ready' AND queue = wanted.name ORDER BY (-priority) LIMIT 1)
@@ -167,16 +126,8 @@ QUEUE_STATUS = f"""
                    SELECT j.enqueued_at, j.run_after FROM django_pgqueue_job AS j
                    WHERE j.state = 'ready' AND j.queue = wanted.name AND (-j.priority) = priorities.negated
                    ORDER BY j.id LIMIT 50) AS first
-           )),
-           EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name = '*' AND {IS_PAUSED}), statement_timestamp(),
-           ARRAY(SELECT 'ready' WHERE ready_jobs.count = %(most)s) || ARRAY(SELECT * FROM capped)
-    FROM wanted CROSS JOIN LATERAL (
-        SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
-                              WHERE j.state = 'ready' AND j.queue = wanted.name LIMIT %(most)s) AS counted
-    ) AS ready_jobs
-    LEFT JOIN django_pgqueue_queue AS q ON q.name = wanted.name
-    LEFT JOIN others AS running ON running.state = 'running' AND running.queue = wanted.name
-    LEFT JOIN others AS scheduled ON scheduled.state = 'scheduled' AND scheduled.queue = wanted.name
+           )
+    FROM wanted LEFT JOIN django_pgqueue_queue AS q ON q.name = wanted.name
     ORDER BY wanted.name
 """
 
@@ -184,9 +135,11 @@ QUEUE_STATUS = f"""
 def queue_status(names: Sequence[str] | None = None, /, *, using: str | None = None) -> list[QueueStatus]:
     """Return the settings and job counts of queues.
 
+    The cost grows with the number of unfinished and failed jobs.
+
     Args:
-        names: The queue names. Defaults to all queues that are listed in TASKS, have unfinished jobs, are
-            paused or have a concurrency limit.
+        names: The queue names. Defaults to all queues that are listed in TASKS, have unfinished or failed
+            jobs, are paused or have a concurrency limit.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
@@ -212,18 +165,27 @@ def fetch_queue_statuses(
 
     If `names` is None, select `extra_names` and all queues that are configured, paused, limited or have jobs.
     """
-    params = {
-        "names": None if names is None else list(names),
-        "always_listed": sorted({*get_configured_queue_names(), *extra_names}),
-        "most": MAX_COUNTED_JOBS + 1,
-        "few": MAX_COUNTED_BLOCKED_JOBS + 1,
-        "queues": limit,
-    }
-    with atomic_without_jit(using), connections[using].cursor() as cursor:
-        cursor.execute(QUEUE_STATUS, params)
-        fields = QueueStatus.__dataclass_fields__
-        rows: list[Sequence[Any]] = [(*row, tuple(capped)) for *row, capped in cursor.fetchall()]
-        return [QueueStatus(**dict(zip(fields, row, strict=True))) for row in rows]
+    jobs, has_timed_out = count_jobs_by_queue(names, max_queues=limit, using=using)
+    wanted = [*get_configured_queue_names(), *extra_names, *jobs.counts] if names is None else list(names)
+    with atomic_without_jit(using):
+        rows = fetch_all(QUEUE_STATUS, {"names": wanted, "all": names is None, "queues": limit}, using)
+    columns = ("has_pause", "paused_at", "resume_at", "paused_by", "concurrency", "are_all_paused", "at")
+    statuses = []
+    for name, *values, ready_age in rows:
+        numbers = {field: jobs.counts[name][field] for field, _condition, _order in QUEUE_COUNTS}
+        capped = [field for field, count in numbers.items() if has_timed_out or count > counts.MAX_COUNT]
+        ages = [age for age in (ready_age, jobs.delays.get((name, "overdue"))) if age is not None]
+        statuses.append(
+            QueueStatus(
+                name=name,
+                **dict(zip(columns, values, strict=True), **numbers),
+                expired_for=jobs.delays.get((name, "expired")),
+                oldest_due_age=max(ages, default=None),
+                capped_counts=tuple(capped),
+                has_count_timed_out=has_timed_out,
+            )
+        )
+    return statuses
 
 
 def get_configured_queue_names() -> set[str]:
@@ -231,18 +193,15 @@ def get_configured_queue_names() -> set[str]:
     return {name for alias in conf.backend_aliases() for name in conf.get_backend_queues(alias)}
 
 
-def format_capped_count(count: int, cap: int) -> str:
-    """Format a count, using a form such as "1000+" if it exceeds the cap at which counting stopped."""
-    return str(count) if count <= cap else f"{cap}+"
-
-
-def format_job_count(statuses: Sequence[QueueStatus], *count_names: str) -> str:
-    """Format the sum of counts such as "ready" over the queues, adding "+" if the sum is a lower bound."""
+def format_job_count(
+    statuses: Sequence[QueueStatus], *count_names: str, minus: int = 0, more_queues: bool = False
+) -> str:
+    """Format the sum of counts such as "ready" over the queues. With `more_queues`, the sum is a lower bound."""
+    if any(status.has_count_timed_out for status in statuses):
+        return str(CappedCount(None))
     total = sum(getattr(status, name) for status in statuses for name in count_names)
-    if not any(name in status.capped_counts for status in statuses for name in count_names):
-        return str(total)
-    cap = MAX_COUNTED_BLOCKED_JOBS if "blocked" in count_names else MAX_COUNTED_JOBS
-    return f"{min(total, cap)}+"
+    is_capped = any(name in status.capped_counts for status in statuses for name in count_names)
+    return str(CappedCount(total - minus, is_partial=is_capped or more_queues))
 
 
 class WorkerHealth(TextChoices):
@@ -380,10 +339,7 @@ def split_running_count(statuses: Sequence[QueueStatus], workers: Iterable[Worke
     """
     claimed = sum(status.running for status in statuses)
     prefetched = min(claimed, sum(each.prefetched for each in workers if each.health != WorkerHealth.DEAD))
-    if not prefetched:
-        return format_job_count(statuses, "running"), 0
-    is_capped = any("running" in status.capped_counts for status in statuses)
-    return f"{claimed - prefetched}{'+' * is_capped}", prefetched
+    return format_job_count(statuses, "running", minus=prefetched), prefetched
 
 
 def describe_served_queues(queues: Sequence[str], excluded: Sequence[str]) -> str:
@@ -461,7 +417,8 @@ class FailureGroup:
     """A group of job failures that have the same task and cause (exception class and kind of failure).
 
     `at`, `job_id` and `message` describe the newest failure. `is_open` means that the problem is unresolved:
-    at least one job from the 20 newest failures still has not succeeded.
+    at least one job from the 20 newest failures still has not succeeded. `is_partial` means that older failures
+    of the period were not read, so `count` and `jobs` are lower bounds.
     """
 
     task: str
@@ -473,6 +430,12 @@ class FailureGroup:
     job_id: int
     message: str
     is_open: bool
+    is_partial: bool = False
+
+    @property
+    def count_label(self) -> str:
+        """The formatted `count`, followed by "+" if it is a lower bound."""
+        return str(CappedCount(self.count, self.is_partial))
 
     @property
     def cause(self) -> str:
@@ -499,7 +462,7 @@ FAILURE_GROUPS = f"""
                    WHERE later.headers @> jsonb_build_object(
                        '{EXTERNAL_ID_HEADER}', j.headers -> '{EXTERNAL_ID_HEADER}'))
                ELSE j.state <> 'done' END),
-           recent.all_rows
+           recent.all_rows = %(most)s, recent.all_rows
     FROM (
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
                (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs,
@@ -568,23 +531,6 @@ RECENTLY_FAILED_JOB_IDS = """
     SELECT job_id FROM django_pgqueue_failure WHERE NOT will_retry AND kind NOT IN ('cancelled', 'prerequisite')
     ORDER BY id DESC
 """
-# The array lets one scan of the jobs' primary key find them all, which reads fewer pages than a join.
-FAILED_JOB_COUNTS = f"""
-    SELECT queue, count(*) FROM django_pgqueue_job WHERE state = 'failed' AND id = ANY (ARRAY(
-        ({RECENTLY_FAILED_JOB_IDS} LIMIT %(most)s)
-        UNION SELECT unnest(%(extra_job_ids)s::bigint[])
-    )) GROUP BY queue
-"""
-
-
-def count_failed_jobs(*, extra_job_ids: Sequence[int], using: str) -> dict[str, int]:
-    """Return the number of failed jobs in each queue, without scanning the whole job table.
-
-    Only the `MAX_SCANNED_ROWS` most recently failed jobs and the jobs in `extra_job_ids` are considered.
-    """
-    return dict(
-        fetch_all(FAILED_JOB_COUNTS, {"most": MAX_SCANNED_ROWS, "extra_job_ids": list(extra_job_ids)}, using)
-    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -597,7 +543,7 @@ class LimitStatus:
     means unlimited.
 
     `active` counts the ready and running jobs, and `blocked` counts the jobs that are waiting for this limit.
-    Both counts are capped at 1,001. `next_token_in` is the time until the rate limit allows another start, or
+    Both counts are capped at 100,001. `next_token_in` is the time until the rate limit allows another start, or
     `None` if a start is allowed now or there is no rate limit.
     """
 
@@ -605,8 +551,8 @@ class LimitStatus:
     concurrency: int | None
     rate: float | None
     burst: float | None
-    active: int
-    blocked: int
+    active: int = 0
+    blocked: int = 0
     next_token_in: timedelta | None
 
     @property
@@ -652,26 +598,29 @@ def format_rate(rate: float) -> str:
 
 
 # Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL
-# for a key that no worker has processed yet. Counts up to `most` active and blocked jobs, using
-# pgqueue_job_limited and pgqueue_job_blocked. Raw SQL caps the counts and shares the rule with the unblocking
-# query. Takes no row locks.
-LIMIT_STATUS = f"""
+# for a key that no worker has processed yet. Raw SQL shares the rule with the unblocking query. Takes no row locks.
+LIMIT_SETTINGS = f"""
     WITH {EFFECTIVE_LIMITS}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst,
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
-               WHERE {ACTIVE_JOB_KEY} = k.key LIMIT %(most)s) AS c),
-           (SELECT count(*) FROM (SELECT FROM django_pgqueue_job AS j
-               WHERE {BLOCKED_JOB_KEY} = k.key LIMIT %(most)s) AS c),
            CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
     ORDER BY k.n
 """
 
 
+def fetch_limit_settings(keys: Sequence[str], *, using: str) -> list[LimitStatus]:
+    """Return the status of each limit without counting its jobs, so `active` and `blocked` are 0."""
+    rows = fetch_all(LIMIT_SETTINGS, {"keys": list(keys)}, using)
+    return [
+        LimitStatus(key=key, concurrency=concurrency, rate=rate, burst=burst, next_token_in=next_token_in)
+        for key, concurrency, rate, burst, next_token_in in rows
+    ]
+
+
 def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:
     """Return the effective settings and job counts of limits.
 
-    Runs one query, which reads a bounded number of jobs per key.
+    The cost grows with the number of jobs that the limits block.
 
     Args:
         keys: The limit keys.
@@ -681,7 +630,9 @@ def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[Li
         A list with one `LimitStatus` per key, in the order of `keys`. `is_known` is false for a key that has
         no stored limit.
     """
-    with connections[get_queue_database(using)].cursor() as cursor:
-        cursor.execute(LIMIT_STATUS, {"keys": list(keys), "most": MAX_COUNTED_PER_LIMIT + 1})
-        names = LimitStatus.__dataclass_fields__
-        return [LimitStatus(**dict(zip(names, row, strict=True))) for row in cursor.fetchall()]
+    using = get_queue_database(using)
+    jobs = count_jobs_by_limit(keys, using=using)
+    return [
+        replace(limit, active=jobs[limit.key]["active"], blocked=jobs[limit.key]["blocked"])
+        for limit in fetch_limit_settings(keys, using=using)
+    ]

@@ -1,73 +1,210 @@
-"""Tests for job counts that reach their cap and are therefore lower bounds."""
+"""Tests that the admin, the commands and the metrics show the same counts, and mark those that are not exact."""
 
+import json
+from collections.abc import Iterator
 from datetime import timedelta
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import call_command
+from django.db import connection
 from django.db.models.functions import Now
 from django.test import Client
 
 from django_pgqueue import operations
-from django_pgqueue.models import Job
-from django_pgqueue.monitoring import status
+from django_pgqueue.models import Failure, Job, LimitState, Rejection, Worker
+from django_pgqueue.monitoring import counts
+from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from tests.admin.helpers import get_page_text
 
 pytestmark = pytest.mark.django_db
+APP = "/admin/django_pgqueue/"
 HOUR = timedelta(hours=1)
-FUTURE = {"state": "scheduled", "run_after": Now() + HOUR}
-OVERDUE = {"state": "scheduled", "run_after": Now() - HOUR}
-
-
-@pytest.fixture(autouse=True)
-def cap_counts_at_four(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(status, "MAX_COUNTED_JOBS", 4)
-    monkeypatch.setattr(status, "MAX_COUNTED_BLOCKED_JOBS", 4)
-
-
-def add_jobs(queue: str, count: int, **columns: Any) -> None:
-    Job.objects.bulk_create(Job(task="t", queue=queue, **columns) for _ in range(count))
-
-
-@pytest.mark.parametrize(
-    ("columns", "expected"),
+RUNNING = {"state": "running", "generation": 1, "last_attempted_at": Now() - 24 * HOUR}
+EVERY_KIND_OF_JOB = pytest.mark.parametrize(
+    ("columns", "names"),
     [
-        (FUTURE, ("scheduled",)),
-        (OVERDUE, ("scheduled", "overdue")),
-        ({"state": "running", "lease_until": Now(), "generation": 1}, ("running", "expired")),
+        ({}, ("ready",)),
+        ({"state": "scheduled", "run_after": Now() + HOUR}, ("scheduled",)),
+        ({"state": "scheduled", "run_after": Now() - HOUR}, ("scheduled", "overdue")),
+        ({**RUNNING, "lease_until": Now()}, ("running", "expired")),
         ({"state": "blocked", "limit_key": "key"}, ("blocked",)),
         ({"state": "blocked", "awaits_prerequisites": True}, ("blocked",)),
+        ({"state": "failed"}, ("failed",)),
     ],
 )
-def test_count_is_capped_when_another_queue_exceeds_the_shared_cap(
-    columns: dict[str, Any], expected: tuple[str, ...]
-) -> None:
-    add_jobs("large", 4, **columns)
-    assert operations.queue_status(["small"])[0].capped_counts == ()
-    add_jobs("large", 1, **columns)
-    assert operations.queue_status(["small"])[0].capped_counts == expected
 
 
-def test_ready_count_is_capped_per_queue() -> None:
-    add_jobs("large", 6)
-    add_jobs("small", 4)
-    statuses = operations.queue_status(["large", "small"])
-    assert [status.format_job_count([queue], "ready") for queue in statuses] == ["4+", "4"]
+@pytest.fixture
+def cap_counts_at_four(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(counts, "MAX_COUNT", 4)
 
 
-def test_jobs_scheduled_for_later_do_not_hide_an_overdue_job() -> None:
-    add_jobs("large", 6, **FUTURE)
-    add_jobs("small", 1, **OVERDUE)
-    assert status.format_job_count(operations.queue_status(["small"]), "overdue") == "1"
+@pytest.fixture
+def time_out_counts() -> Iterator[None]:
+    """Make PostgreSQL cancel each grouped count that could read any number of jobs."""
+
+    def time_out(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
+        if "COUNT(*)" in sql and "GROUP BY" in sql and " IN (SELECT" not in sql:
+            execute("SHOW statement_timeout", None, many, context)
+            assert context["cursor"].fetchone() == ("2s",)
+            sql, params = "SET LOCAL statement_timeout = 1; SELECT pg_sleep(10)", None
+        return execute(sql, params, many, context)
+
+    with connection.execute_wrapper(time_out):
+        yield
+
+
+def add_jobs(name: str, count: int, **columns: Any) -> None:
+    Job.objects.bulk_create(Job(task=name, queue=name, **columns) for _ in range(count))
+
+
+def run_command(*args: str) -> str:
+    output = StringIO()
+    call_command("pgqueue", *args, stdout=output)
+    return " ".join(output.getvalue().split())
+
+
+def read_page(client: Client, path: str = "") -> str:
+    return get_page_text(client.get(APP + path))
+
+
+@EVERY_KIND_OF_JOB
+@pytest.mark.usefixtures("cap_counts_at_four")
+def test_each_queue_has_its_own_cap(columns: dict[str, Any], names: tuple[str, ...]) -> None:
+    add_jobs("large", 9, **columns)
+    add_jobs("small", 4, **columns)
+    large, small = (queue for queue in operations.queue_status() if queue.name in ("large", "small"))
+    assert (large.capped_counts, small.capped_counts) == (names, ())
+    assert {(getattr(large, name), getattr(small, name)) for name in names} == {(5, 4)}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_admin_and_commands_mark_a_partly_counted_queue(superuser_client: Client) -> None:
-    add_jobs("small", 2, **FUTURE)
-    add_jobs("large", 6, **FUTURE)
-    for url in ("/admin/django_pgqueue/", "/admin/django_pgqueue/queue/"):
-        assert ">3+<" in superuser_client.get(url).content.decode(), url
-    for subcommand in (["status"], ["queues", "list"]):
-        output = StringIO()
-        call_command("pgqueue", *subcommand, stdout=output)
-        assert "3+" in output.getvalue().split(), subcommand
+@pytest.mark.usefixtures("cap_counts_at_four")
+def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_client: Client) -> None:
+    for name, count in (("large", 9), ("small", 3)):
+        add_jobs(name, count, state="blocked", limit_key=name)
+        LimitState.objects.create(key=name, concurrency=1)
+    for name, text in (("large", "4+"), ("small", "3")):
+        assert f"{name} unserved 0 0 {text} 0" in read_page(superuser_client)
+        assert f"{name} unserved no worker is alive - 0 0 0 {text} " in read_page(superuser_client, "queue/")
+        assert f" {text} blocked" in read_page(superuser_client, f"taskstats/task/?task={name}")
+        assert f"{name} busy 0 {text} " in read_page(superuser_client, "limitstate/")
+        assert f"{name} unserved 0 0 {text} 0" in run_command("status")
+        assert f" {text} {name}" in run_command("queues", "list")
+        assert f" {text} {name}" in run_command("tasks")
+        assert f" {text} concurrency 1 {name}" in run_command("limits", "list")
+    for command in (["tasks"], ["queues", "list"], ["limits", "list"]):
+        assert {row["blocked"] for row in json.loads(run_command(*command, "--json"))} - {0} == {5, 3}
+    metrics, _type = render_metrics(QueueMetrics(operations.overview(), {}), accept="")
+    assert b'pgqueue_jobs{queue="large",state="blocked"} 5.0' in metrics
+
+
+@pytest.mark.usefixtures("time_out_counts")
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("", "mail unserved unknown unknown unknown unknown unknown"),
+        ("", "Ready unknown"),
+        ("queue/", "mail unserved no worker is alive - unknown unknown unknown unknown"),
+        ("queue/mail/change/", "Ready unknown"),
+        ("taskstats/", "% unknown"),
+        ("taskstats/task/?task=mail", "% unknown"),
+        ("limitstate/", "key unknown unknown unknown concurrency 1"),
+        ("limitstate/key/change/", "Blocked unknown"),
+    ],
+)
+def test_count_that_times_out_is_shown_as_unknown(path: str, expected: str, superuser_client: Client) -> None:
+    add_jobs("mail", 1, limit_key="key")
+    LimitState.objects.create(key="key", concurrency=1)
+    assert expected in read_page(superuser_client, path)
+
+
+@EVERY_KIND_OF_JOB
+@pytest.mark.usefixtures("time_out_counts")
+def test_status_has_lower_bounds_after_timeout(
+    columns: dict[str, Any], names: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(counts, "MAX_COUNT_AFTER_TIMEOUT", 2)
+    add_jobs("large", 3, **columns)
+    add_jobs("small", 1)
+    large, small = (queue for queue in operations.queue_status() if queue.name in ("large", "small"))
+    assert large.has_count_timed_out and set(names) < set(large.capped_counts)
+    assert ({getattr(large, name) for name in names}, small.ready) == ({2}, 1)
+
+
+def test_totals_of_truncated_lists_are_marked(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("overview.MAX_LISTED_QUEUES", "overview.MAX_SCANNED_ROWS", "status.MAX_LISTED_WORKERS"):
+        monkeypatch.setattr(f"django_pgqueue.monitoring.{name}", 1)
+    monkeypatch.setattr("django_pgqueue.admin.dashboard.MAX_LISTED_WORKERS", 1)
+    for name in "ab":
+        add_jobs(name, 1)
+        Worker.objects.create(id=name, host=name, pid=1, concurrency=1)
+        Rejection.objects.create(job_id=1, generation=1, action="complete", verdict="superseded")
+    text = read_page(superuser_client)
+    for card in ("Ready", "Rejected completions", "Workers"):
+        assert f"{card} 1+" in text
+
+
+@pytest.mark.slow
+def test_partly_counted_failure_group_is_marked(superuser_client: Client) -> None:
+    job = Job.objects.create(task="t", state="failed")
+    Failure.objects.bulk_create(Failure(job=job, generation=n, kind="error", task="t") for n in range(2001))
+    assert read_page(superuser_client).count("2,000+") == 2  # The problem and the list of failed attempts.
+
+
+@pytest.mark.slow
+def test_stalled_limit_and_blocked_job_are_explained_with_exact_counts(superuser_client: Client) -> None:
+    LimitState.objects.create(key="key", concurrency=1)
+    yesterday = dict.fromkeys(("enqueued_at", "run_after"), Now() - 24 * HOUR)
+    add_jobs("mail", 1, limit_key="key", lease_until=Now() + HOUR, **RUNNING)
+    add_jobs("mail", 1099, limit_key="key")
+    add_jobs("mail", 1200, limit_key="key", state="blocked", **yesterday)
+    assert "blocking 1,200 jobs" in read_page(superuser_client)
+    assert "1,100 of 1 jobs active" in read_page(
+        superuser_client, f"job/{Job.objects.latest('pk').pk}/change/"
+    )
+
+
+INSERT_MILLION_JOBS = """
+    SET LOCAL statement_timeout = 0;
+    INSERT INTO django_pgqueue_job (task, state, finished_at)
+    SELECT CASE WHEN n BETWEEN 485001 AND 485003 THEN 'shop.rare' ELSE 'shop.common' END,
+           CASE WHEN mod(n, 200) = 0 THEN 'failed' ELSE 'done' END, now()
+    FROM generate_series(1, 970000) AS n;
+    INSERT INTO django_pgqueue_job (task) SELECT 'shop.common' FROM generate_series(1, 30000);
+    ANALYZE django_pgqueue_job
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+@pytest.mark.django_db(transaction=True)
+def test_true_numbers_are_shown_among_a_million_jobs(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Disable every statement timeout, so that a slow machine shows the same numbers.
+    monkeypatch.setattr(
+        "django_pgqueue.db.connections._SET_STATEMENT_TIMEOUT", "SELECT %s, set_config('jit', %s, true)"
+    )
+    with connection.cursor() as cursor:
+        cursor.execute(INSERT_MILLION_JOBS)
+    assert "default unserved 30,000 0 0 0 0 4,850 " in run_command("status", "--timeout=300")
+    assert " 30,000 0 0 0 default" in run_command("queues", "list")
+    assert " 30,000 shop.common" in run_command("tasks")
+    for path, *expected in (
+        ("", "Ready 30,000", "Failed 4,850", "default unserved 30,000 0 0 0 4,850"),
+        ("queue/", "30,000 0 0 0"),
+        ("queue/default/change/", "Ready 30,000"),
+        ("taskstats/", "30,000 ready"),
+        ("taskstats/task/?task=shop.common", "30,000 ready"),
+        ("job/", "Ready 30,000", "Failed 4,850", "Done 100,000+", "100,000+ jobs"),
+        ("job/?state=failed", "4,850 jobs"),
+        ("job/?state=ready", "30,000 jobs"),
+        ("job/?task=shop.rare", "3 jobs"),
+    ):
+        text = f"{read_page(superuser_client, path)} "
+        assert [phrase for phrase in expected if f" {phrase} " not in text] == [], path

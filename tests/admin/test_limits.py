@@ -159,9 +159,9 @@ def test_view_only_user_cannot_change_limits(make_staff_client: Any, blocked_job
 
 
 @pytest.mark.slow
-def test_job_counts_shown_for_a_limit_are_capped(superuser_client: Client, blocked_job: Job) -> None:
+def test_job_counts_shown_for_a_limit_are_exact(superuser_client: Client, blocked_job: Job) -> None:
     Job.objects.bulk_create([Job(task="t", state="blocked", limit_key=KEY) for _ in range(1000)])
-    assert "over 1000" in get_page_text(superuser_client.get(LIMITS))
+    assert " 2 1,003 " in get_page_text(superuser_client.get(LIMITS))
     operations.set_limit(KEY, rate=Rate(1, per=timedelta(days=1)))
     assert "1/d" in get_page_text(superuser_client.get(LIMITS))
 

@@ -21,7 +21,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.monitoring.history import MAX_SHOWN_RELATED_JOBS
-from django_pgqueue.monitoring.status import count_failed_jobs, fetch_failure_groups
+from django_pgqueue.monitoring.status import fetch_failure_groups, queue_status
 from django_pgqueue.serialization import FormattedException
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, new_job, new_jobs
@@ -142,7 +142,7 @@ def test_job_retried_as_a_new_job_shows_its_error(superuser_client: Client) -> N
         assert sentence in text
         assert text.index("Generation 1 failed") < text.index("Finished as done")
     assert "Last error OSError: down" in read_page(superuser_client, job_id)
-    assert count_failed_jobs(extra_job_ids=[job_id], using="default") == {}
+    assert not any(queue.failed for queue in queue_status())
     (group,), _count = fetch_failure_groups(timedelta(hours=1), using="default")
     assert not group.is_open
 

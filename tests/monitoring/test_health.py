@@ -17,7 +17,7 @@ from django_pgqueue.monitoring.health import (
     find_worker_problems,
 )
 from django_pgqueue.monitoring.stats import RecentQueueStats
-from django_pgqueue.monitoring.status import MAX_COUNTED_JOBS, QueueStatus, WorkerHealth, WorkerStatus
+from django_pgqueue.monitoring.status import QueueStatus, WorkerHealth, WorkerStatus
 
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
@@ -117,11 +117,11 @@ def test_queue_is_reported_as_unserved_when_no_live_worker_processes_it(other: d
 
 
 def test_capped_count_is_shown_with_plus_sign() -> None:
-    many = make_status(running=MAX_COUNTED_JOBS + 1, capped_counts=("running", "expired"))
+    many = make_status(running=100_001, capped_counts=("running", "expired"))
     _, reason = classify_queue_health(
         many, recent_stats=RecentQueueStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
     )
-    assert reason == f"0 due, {MAX_COUNTED_JOBS}+ running"
+    assert reason == "0 due, 100,000+ running"
 
 
 def test_queue_without_workers_is_healthy_if_no_jobs_are_due() -> None:

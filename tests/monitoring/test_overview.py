@@ -197,16 +197,13 @@ def test_queue_list_is_reported_as_truncated_only_if_a_queue_is_omitted(
     assert len(operations.overview().queues) == count
 
 
-def test_failed_job_count_includes_each_currently_failed_job_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_job_count_includes_each_currently_failed_job_once() -> None:
     jobs = [add_job(state="failed") for _ in range(2)]
     for job in jobs * 2:
         Failure.objects.create(job=job, generation=1, kind="error", created_at=Now() - 120 * MINUTE)
     assert get_queue_overview("q").failed == 2
     operations.retry(jobs[0].pk)
     assert get_queue_overview("q").failed == 1
-    for scanned_rows, is_incomplete in ((4, False), (3, True)):
-        monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_SCANNED_ROWS", scanned_rows)
-        assert operations.overview().is_failed_count_partial is is_incomplete
 
 
 def test_count_of_rejected_completions_excludes_rejected_lease_renewals() -> None:

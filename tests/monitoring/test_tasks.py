@@ -8,7 +8,7 @@ import pytest
 from django.core.management import call_command
 
 from django_pgqueue.models import Job, JobStats
-from django_pgqueue.monitoring import backlog
+from django_pgqueue.monitoring.counts import count_backlog_by_task
 from django_pgqueue.monitoring.stats import StatsPruner
 from django_pgqueue.monitoring.tasks import TaskSummary, summarize_tasks
 from tests.support.task_stats import BUSY, SLOW, record_attempts, record_slow_deploy
@@ -17,7 +17,9 @@ pytestmark = pytest.mark.django_db
 
 
 def summarize(hours: int = 1) -> dict[str, TaskSummary]:
-    return {each.task: each for each in summarize_tasks(timedelta(hours=hours), using="default")}
+    backlog = count_backlog_by_task(using="default")
+    summaries = summarize_tasks(timedelta(hours=hours), backlog=backlog, using="default")
+    return {each.task: each for each in summaries}
 
 
 def run_command(*args: str) -> str:
@@ -80,20 +82,8 @@ def test_discovered_tasks_and_waiting_jobs_are_listed_without_statistics() -> No
         for state in ("ready", "blocked", "scheduled", "done")
     )
     tasks = summarize()
-    assert (tasks["gone.task"].backlog, tasks["gone.task"].is_backlog_partial) == (2, False)
+    assert tasks["gone.task"].backlog == 2
     assert any(task.startswith("testproject.") for task in tasks)
-
-
-def test_long_backlog_is_exact_in_small_table_and_lower_bound_in_large_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(backlog, "MAX_JOBS_PER_INDEX", 5)
-    monkeypatch.setattr(backlog, "MAX_JOBS_PER_QUEUE", 3)
-    Job.objects.bulk_create([*(Job(task=BUSY) for _ in range(20)), Job(task=SLOW, queue="reports")])
-    for pages, expected in ((10**9, (20, 1, False)), (0, (5, 1, True))):
-        monkeypatch.setattr(backlog, "MAX_SAMPLED_PAGES", pages)
-        tasks = summarize()
-        assert (tasks[BUSY].backlog, tasks[SLOW].backlog, tasks[BUSY].is_backlog_partial) == expected
 
 
 def test_command_names_slower_task_and_fits_100_columns() -> None:

@@ -6,6 +6,8 @@ from datetime import datetime, timedelta
 
 import psycopg
 import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR
@@ -56,7 +58,12 @@ def test_blocked_count_includes_jobs_waiting_for_limits_or_prerequisites() -> No
     new_job(queue="emails", state="blocked", awaits_prerequisites=True)
     new_job(queue="emails", state="blocked", awaits_prerequisites=True, limit_key="key")
     assert operations.queue_status(["emails"])[0].blocked == 3
-    plan = explain(lambda: operations.queue_status(["emails"]), using="default", prepared=True)
+    with CaptureQueriesContext(connection) as queries:
+        operations.queue_status(["emails"])
+    (statement,) = (query["sql"] for query in queries if "COUNT(*)" in query["sql"])
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL enable_seqscan = off")
+        plan = explain(lambda: cursor.execute(statement), using="default")
     assert {"pgqueue_job_blocked", "pgqueue_job_awaits_prereqs"} <= plan.indexes
 
 

@@ -13,8 +13,8 @@ from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, OptionRange
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
-from ...monitoring.backlog import rank_limit_keys_by_blocked_jobs
-from ...monitoring.status import MAX_COUNTED_PER_LIMIT, LimitStatus
+from ...monitoring.counts import CappedCount, rank_limit_keys_by_blocked_jobs
+from ...monitoring.status import LimitStatus
 from ...operations.limits import validate_limit_key
 from ...tasks.limits import Rate
 from ..base import (
@@ -114,8 +114,6 @@ class Command(BasePgQueueCommand):
         max_keys = parse_integer("--limit", options["limit"], MAX_TASKS)
         keys = options["keys"] or _get_limit_keys_to_list(max_keys, using)
         statuses = operations.limit_status(keys, using=using)
-        if not options["keys"]:  # The order of the keys can be an estimate.
-            statuses.sort(key=lambda limit: limit.blocked, reverse=True)
         if options["json"]:
             self.stdout.write(format_json([asdict(limit) for limit in statuses]))
         else:
@@ -127,8 +125,8 @@ class Command(BasePgQueueCommand):
             rule = limit.rule or "not yet seen by a worker"
             rows.append(
                 (
-                    _format_capped_count(limit.active),
-                    _format_capped_count(limit.blocked),
+                    str(CappedCount(limit.active)),
+                    str(CappedCount(limit.blocked)),
                     rule,
                     escape_unprintable(limit.key),
                 )
@@ -185,7 +183,3 @@ def _parse_rate(text: str, burst: str | None) -> Rate:
         per=parse_duration("--rate", period if period[:1].isdecimal() else f"1{period}"),
         burst=None if burst is None else parse_integer("--burst", burst, BURST),
     )
-
-
-def _format_capped_count(count: int) -> str:
-    return str(count) if count <= MAX_COUNTED_PER_LIMIT else f"over {MAX_COUNTED_PER_LIMIT}"

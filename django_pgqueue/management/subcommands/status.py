@@ -22,7 +22,6 @@ from ...log import escape_unprintable
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, Severity
 from ...monitoring.overview import Overview
 from ...monitoring.status import (
-    MAX_COUNTED_JOBS,
     MAX_FAILURE_GROUPS,
     FailureGroup,
     WorkerHealth,
@@ -233,9 +232,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
             *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED", "FAILED"),
             *("OLDEST", "DONE/MIN", "ERRORS", "MEAN WAIT (P50, P95)", "MEAN RUN (P50, P95)", "SERVED BY"),
         )
-        rows = _truncate_rows(
-            [_build_queue_row(queue, overview.is_failed_count_partial) for queue in active], MAX_ROWS
-        )
+        rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
         yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
     if inactive:
         names = [escape_unprintable(queue.name) for queue in inactive]
@@ -247,22 +244,21 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
 def _is_queue_inactive(queue: QueueOverview) -> bool:
     """Return whether a queue has no unfinished or failed jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
-    has_jobs = status.running or status.scheduled or status.blocked or queue.failed
+    has_jobs = status.running or status.scheduled or status.blocked or queue.failed or status.capped_counts
     return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
-def _build_queue_row(queue: QueueOverview, is_failed_count_partial: bool) -> tuple[str, ...]:
+def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
     status, hour = queue.status, queue.hour
-    not_yet_due = min(status.scheduled - status.overdue, MAX_COUNTED_JOBS)
     return (
         escape_unprintable(queue.name),
         str(queue.health.label),
         format_job_count([status], "ready", "overdue"),
         format_job_count([status], "running"),
         format_job_count([status], "blocked"),
-        f"{not_yet_due}+" if "scheduled" in status.capped_counts else str(not_yet_due),
+        format_job_count([status], "scheduled", minus=status.overdue),
         format_job_count([status], "expired"),
-        f"{queue.failed}+" if is_failed_count_partial else str(queue.failed),
+        format_job_count([status], "failed"),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
@@ -312,7 +308,7 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
     rows = [
         (
             escape_unprintable(group.task),
-            str(group.count),
+            group.count_label,
             _format_age(overview.at - group.at),
             _describe_failure(group),
         )

@@ -7,8 +7,8 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.monitoring import stalls
+from django_pgqueue.monitoring.counts import MAX_COUNT
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
-from django_pgqueue.monitoring.status import count_failed_jobs
 from tests.integration.plans.explain import explain
 
 FILL = """
@@ -49,10 +49,11 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
         (stalls.fetch_oldest_blocked_jobs, 500),
         (partial(stalls.fetch_stalled_limits, timedelta(0)), 15_000),
         (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 600),
-        (partial(count_failed_jobs, extra_job_ids=[]), 10_000),
         (fetch_worker_demand_by_queue, 15_000),
     ):
         plan = explain(partial(query, using="default"), using="default")
         most_rows = max(node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in plan.nodes())
+        is_count = getattr(query, "func", None) is stalls.fetch_stalled_limits
+        max_rows = MAX_COUNT + 1 if is_count else 50_000
         assert plan.buffers <= max_buffers, plan
-        assert most_rows <= 50_000, plan
+        assert most_rows <= max_rows, plan
