@@ -5,6 +5,7 @@ import os
 import signal
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from datetime import timedelta
 from itertools import count
 from pathlib import Path
 from uuid import uuid4
@@ -196,3 +197,9 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections
     ]
     return report
+
+
+@pytest.fixture(autouse=True)
+def long_count_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from turning counts into "unknown"."""
+    monkeypatch.setattr("django_pgqueue.monitoring.counts.COUNT_TIMEOUT", timedelta(minutes=1))

@@ -20,6 +20,7 @@ from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
 from ..models import Worker
+from ..monitoring.counts import AWAITS_PREREQUISITES, IS_BLOCKED_BY_LIMIT
 from ..monitoring.status import get_configured_queue_names
 
 BEFORE_PARAM = "before"
@@ -28,9 +29,6 @@ HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
 # The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
-# Blocked jobs have two partial indexes, which PostgreSQL uses only if the query repeats their conditions.
-IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
-AWAITS_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
 
 
 class ChoiceFilter(admin.SimpleListFilter):

@@ -12,21 +12,18 @@ from functools import wraps
 from typing import Any
 
 from django.contrib.admin import AdminSite
-from django.db import OperationalError, connections, transaction
+from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.template.response import SimpleTemplateResponse, TemplateResponse
 from django.utils.translation import gettext as _
-from psycopg.errors import QueryCanceled
 from psycopg.pq import TransactionStatus
 
 from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import get_sqlstate, is_lock_timeout
+from ..db.errors import suppress_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import OWN_STATEMENT
 
 STATEMENT_TIMEOUT = timedelta(seconds=10)
-# A page is useful without its counts, so it gives up on them sooner.
-COUNT_TIMEOUT = timedelta(seconds=2)
 
 
 def with_statement_timeout(view: Callable[..., HttpResponse], site: AdminSite) -> Callable[..., HttpResponse]:
@@ -36,7 +33,7 @@ def with_statement_timeout(view: Callable[..., HttpResponse], site: AdminSite) -
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         if not site.has_permission(request):
             return view(request, *args, **kwargs)
-        with _suppress_timeout(), _limit_statements(request):
+        with suppress_timeout(), _limit_statements(request):
             response = view(request, *args, **kwargs)
             return response.render() if isinstance(response, SimpleTemplateResponse) else response
         return site.admin_view(_report_timeout)(request, site)
@@ -45,19 +42,10 @@ def with_statement_timeout(view: Callable[..., HttpResponse], site: AdminSite) -
 
 
 @contextmanager
-def give_up_after(limit: timedelta) -> Iterator[None]:
-    """Skip the rest of the block if a statement takes longer than `limit`. The page's transaction stays usable."""
-    with _suppress_timeout(), atomic_with_statement_timeout(get_queue_database(), limit):
+def give_up_on_timeout() -> Iterator[None]:
+    """Skip the rest of the block if a statement times out. The page's transaction stays usable."""
+    with suppress_timeout(), transaction.atomic(using=get_queue_database()):
         yield
-
-
-@contextmanager
-def _suppress_timeout() -> Iterator[None]:
-    try:
-        yield
-    except OperationalError as error:
-        if get_sqlstate(error) != QueryCanceled.sqlstate and not is_lock_timeout(error):
-            raise
 
 
 def _limit_statements(request: HttpRequest) -> AbstractContextManager[None]:

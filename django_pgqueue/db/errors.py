@@ -18,6 +18,7 @@ from typing import Generic, TypeVar
 import psycopg
 from django.db import DatabaseError
 from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
+from psycopg.errors import QueryCanceled
 
 from ..log import escape_unprintable, log_extra, logger
 from .driver import is_stale_statement_error
@@ -116,6 +117,16 @@ def is_database_unavailable(error: BaseException) -> bool:
         return isinstance(error, OperationalError | InterfaceError)
     # Connection exceptions, sessions terminated by the server, and read_only_sql_transaction.
     return state.startswith(("08", "57P", "25006"))
+
+
+@contextmanager
+def suppress_timeout() -> Iterator[None]:
+    """Skip the rest of the block after a statement timeout or a lock timeout."""
+    try:
+        yield
+    except OperationalError as error:
+        if get_sqlstate(error) != QueryCanceled.sqlstate and not is_lock_timeout(error):
+            raise
 
 
 def is_lock_timeout(error: BaseException) -> bool:

@@ -9,10 +9,6 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import MAX_TASK_PATH, FailureKind
 from .job import Job
 
-# Matches the failures that can leave a job in the failed state. Their index is used to find failed jobs.
-IS_PERMANENT = models.Q(will_retry=False) & ~models.Q(
-    kind__in=(FailureKind.CANCELLED, FailureKind.PREREQUISITE)
-)
 # The order of a job's failures. With a plain `id`, stale statistics can make the planner read the whole primary key.
 OLDEST_FIRST = models.F("id") + 0
 
@@ -49,7 +45,6 @@ class Failure(models.Model):
         required_db_vendor = "postgresql"
         verbose_name = _("failure")
         verbose_name_plural = _("failures")
-        indexes = [models.Index(fields=["id"], name="pgqueue_failure_permanent", condition=IS_PERMANENT)]
 
     def __str__(self) -> str:
         text = _("job %(job)s, generation %(generation)s: %(kind)s")

@@ -11,19 +11,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from time import monotonic
 from typing import Any
 
-from django.db import OperationalError
 from django.db.models import Count, DurationField, Min, Q, QuerySet, Value
 from django.db.models.functions import Cast, Now
 from django.utils.formats import number_format
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
-from psycopg.errors import QueryCanceled
 
 from ..constants import State
 from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import get_sqlstate
+from ..db.errors import suppress_timeout
 from ..jobs.claim import get_queues_with_ready_jobs
 from ..models import Job
 from ..models.querysets import Negated
@@ -38,16 +37,23 @@ MAX_COUNT_AFTER_TIMEOUT = 1_000
 IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
 AWAITS_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
 OCCUPIES_LIMIT = Q(state__in=(State.READY, State.RUNNING), limit_key__isnull=False)
-# The counts of a queue: the field of `QueueStatus`, the condition, and the order of the condition's index.
+# The jobs in each state, with the order of their index. In another order, a query with a limit may sort a backlog or
+# scan the whole table. Done jobs come last: they have only the primary key, so their count is the slowest.
+STATE_INDEXES: list[tuple[str, Q, Sequence[Any]]] = [
+    ("failed", Q(state=State.FAILED), ["pk"]),
+    ("cancelled", Q(state=State.CANCELLED), ["pk"]),
+    ("running", Q(state=State.RUNNING), ["pk"]),
+    ("ready", Q(state=State.READY), ["queue", Negated("priority"), "pk"]),
+    ("scheduled", Q(state=State.SCHEDULED), ["run_after", "pk"]),
+    ("blocked", IS_BLOCKED_BY_LIMIT, ["limit_key", Negated("priority"), "pk"]),
+    ("blocked", AWAITS_PREREQUISITES, ["pk"]),
+    ("done", Q(state=State.DONE), ["pk"]),
+]
+# The same for the counts of `QueueStatus`.
 QUEUE_COUNTS: list[tuple[str, Q, Sequence[Any]]] = [
-    ("ready", Q(state=State.READY), (Negated("priority"), "pk")),
-    ("running", Q(state=State.RUNNING), ("pk",)),
-    ("expired", Q(state=State.RUNNING, lease_until__lt=Now()), ("pk",)),
-    ("scheduled", Q(state=State.SCHEDULED), ("run_after",)),
-    ("overdue", Q(state=State.SCHEDULED, run_after__lt=Now()), ("run_after",)),
-    ("blocked", IS_BLOCKED_BY_LIMIT, ("limit_key",)),
-    ("blocked", AWAITS_PREREQUISITES, ("pk",)),
-    ("failed", Q(state=State.FAILED), ("pk",)),
+    *(each for each in STATE_INDEXES if each[0] not in (State.CANCELLED, State.DONE)),
+    ("expired", Q(state=State.RUNNING, lease_until__lt=Now()), ["pk"]),
+    ("overdue", Q(state=State.SCHEDULED, run_after__lt=Now()), ["run_after"]),
 ]
 DELAYS = {"expired": Now() - Min("lease_until"), "overdue": Now() - Min("run_after")}
 
@@ -81,12 +87,24 @@ def count_rows(rows: QuerySet[Any]) -> int:
 @contextmanager
 def give_up_on_slow_count(using: str) -> Iterator[None]:
     """Skip the rest of the block if a statement exceeds COUNT_TIMEOUT. An enclosing transaction stays usable."""
-    try:
-        with atomic_with_statement_timeout(using, COUNT_TIMEOUT):
-            yield
-    except OperationalError as error:
-        if get_sqlstate(error) != QueryCanceled.sqlstate:
-            raise
+    with suppress_timeout(), atomic_with_statement_timeout(using, COUNT_TIMEOUT):
+        yield
+
+
+def count_jobs_by_state(jobs: QuerySet[Any]) -> dict[str, int]:
+    """Count the jobs in each state, and stop above MAX_COUNT. Omit the states that were not counted in time."""
+    totals: Counter[str] = Counter()
+    pending = list(STATE_INDEXES)
+    deadline = monotonic() + COUNT_TIMEOUT.total_seconds()
+    with give_up_on_slow_count(jobs.db):
+        while pending and monotonic() < deadline:
+            state, condition, order = pending[0]
+            # Ordering by the first column selects the index, and still allows an index-only scan.
+            totals[state] += jobs.filter(condition).order_by(order[0]).values("pk")[: MAX_COUNT + 1].count()
+            del pending[0]
+    for state, _condition, _order in pending:
+        del totals[state]
+    return dict(totals)
 
 
 @dataclass(frozen=True, slots=True)

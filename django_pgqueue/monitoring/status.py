@@ -526,13 +526,6 @@ def fetch_failed_job_ids(
         return {(task, exception, kind): ids for task, exception, kind, ids in cursor.fetchall()}
 
 
-# No index covers failed jobs, so they are found by reading pgqueue_failure_permanent backwards. Add a LIMIT.
-RECENTLY_FAILED_JOB_IDS = """
-    SELECT job_id FROM django_pgqueue_failure WHERE NOT will_retry AND kind NOT IN ('cancelled', 'prerequisite')
-    ORDER BY id DESC
-"""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitStatus:
     """The settings and job counts of a concurrency or rate limit, with any operator overrides applied.

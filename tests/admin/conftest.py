@@ -15,12 +15,6 @@ from django_pgqueue.models import Job
 JOBS = "/admin/django_pgqueue/job/"
 
 
-@pytest.fixture(autouse=True)
-def long_count_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a busy machine from turning a list's counts into "unknown"."""
-    monkeypatch.setattr("django_pgqueue.admin.timeouts.COUNT_TIMEOUT", timedelta(minutes=1))
-
-
 @pytest.fixture
 def make_job(db: None) -> Callable[..., Job]:
     """Return a function that makes a job in `state`, with the columns that this state needs."""

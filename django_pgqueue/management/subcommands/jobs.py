@@ -26,6 +26,7 @@ from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...operations import transitions
 from ...operations.base import summarize_operation_results
+from ...operations.jobs import JOB_RUNNING
 from ...redaction import REDACTED, redact_secrets
 from .. import filters
 from ..base import (
@@ -290,8 +291,11 @@ class Command(BasePgQueueCommand):
             raise CommandError("Some jobs were not changed.", returncode=1)
 
     def _print_dry_run(self, action: str, ids: list[int], using: str) -> None:
-        operation = DRY_RUN_OPERATIONS.get(action)
-        skipped = transitions.predict_unchanged_jobs(operation, ids, using) if operation else {}
+        if action == "delete":
+            running_ids = set(Job.objects.using(using).running().values_list("pk", flat=True))
+            skipped = dict.fromkeys(running_ids.intersection(ids), JOB_RUNNING)
+        else:
+            skipped = transitions.predict_unchanged_jobs(DRY_RUN_OPERATIONS[action], ids, using)
         ids = [job_id for job_id in ids if job_id not in skipped]
         self.stdout.write(f"Would apply {action} to {format_count(len(ids), 'job')}:")
         self._print_table(
