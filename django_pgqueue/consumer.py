@@ -16,11 +16,11 @@ from django.db import transaction
 from .constants import ALL_QUEUES, LEASE, State, Verdict
 from .db.notify import notify_workers_after_commit
 from .db.routing import get_queue_database
-from .jobs.claim import Renewal, renew
-from .jobs.claim import reclaim as reclaim_expired
 from .jobs.finish import check_which_outcomes_were_saved, save_outcomes
 from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
+from .jobs.reclaim import reclaim as reclaim_expired
+from .jobs.renew import Renewal, renew
 from .policies.limits import get_rate_limit_keys
 from .policies.queues import claim_within_limits, load_queue_settings
 from .policies.workflows import unblock_or_cancel_dependents_on_commit

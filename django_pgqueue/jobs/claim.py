@@ -1,4 +1,4 @@
-"""Claim ready jobs, reclaim jobs whose lease has expired, and renew leases.
+"""Claim ready jobs. `jobs.renew` extends their leases, and `jobs.reclaim` takes over those that have expired.
 
 The worker, the consumer API and the test helpers all claim through `claim()`. Its caller, `policies.queues`,
 applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
@@ -7,22 +7,18 @@ each job's generation (its claim counter), so that later writes from a previous 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from django.db import DatabaseError, OperationalError, connections, transaction
+from django.db import connections, transaction
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
-from ..constants import LEASE, MAX_GENERATION, MAX_WORKER_IDS, JobWriteKind, Verdict
-from ..db.connections import atomic_with_short_lock_timeout
-from ..db.errors import is_lock_timeout, process_batch_isolating_errors
+from ..constants import LEASE, MAX_WORKER_IDS
 from ..db.routing import get_queue_database
-from ..db.sql import CLAIM_ARRAYS, CLAIM_TIME, claimed_at_sql, fetch_all, unnest_sql
+from ..db.sql import CLAIM_TIME
 from ..models import Job
 from .lease import (
     EMPTY_CURSOR,
@@ -30,12 +26,9 @@ from .lease import (
     Lease,
     LeaseKey,
     QueuePosition,
-    build_lease_exclusion_params,
-    build_lease_sql_params,
     leases_from_rows,
     sort_by_priority,
 )
-from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
 
 # A worker stops prefetching while the payloads of its jobs take this many bytes.
 MAX_PREFETCH_BYTES = 16 * 1024 * 1024
@@ -195,7 +188,7 @@ def claim(
             ))
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
-        return sort_by_priority(_execute_claim_query(sql, params, worker, lease, using))
+        return sort_by_priority(fetch_leases(sql, params, worker, lease, using))
 
 
 def _queryset_to_inline_sql(queryset: QuerySet[Job, Any]) -> str:
@@ -207,9 +200,10 @@ def _queryset_to_inline_sql(queryset: QuerySet[Job, Any]) -> str:
     return str(sql % tuple(Literal(value).as_string() for value in params))
 
 
-def _execute_claim_query(
+def fetch_leases(
     statement: str, params: Mapping[str, Any], worker: str, duration: timedelta, using: str
 ) -> list[Lease]:
+    """Run a statement that returns LEASE_COLUMNS and the seconds that each job has waited."""
     with connections[using].cursor() as cursor:
         cursor.execute(statement, params)
         rows = cursor.fetchall()
@@ -254,329 +248,5 @@ def find_orphaned_leases(
     This happens if a claim commits and the connection fails before the reply arrives. `known` lists the
     leases that the worker is aware of. Call this only from the worker's main loop, between claims.
     """
-    held = _execute_claim_query(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
+    held = fetch_leases(SELECT_WORKER_LEASES, {"worker": worker}, worker, lease, using)
     return [item for item in held if item.key not in known]
-
-
-# Restricts a statement to the job IDs in `only_ids`, unless that parameter is NULL.
-JOB_ID_FILTER = "AND (%(only_ids)s::bigint[] IS NULL OR j.id = ANY (%(only_ids)s::bigint[]))"
-
-# Excludes the caller's own leases.
-EXCLUDE_OWN_LEASES = f"""
-          AND (j.id, j.generation, {CLAIM_TIME}) NOT IN (
-              SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
-"""
-
-# Scans all running jobs through pgqueue_job_running, so it runs infrequently. lease_until is not indexed, so
-# that heartbeats remain HOT updates. RECLAIM also records the lost attempt as a failure. SKIP LOCKED skips
-# jobs that their owner is renewing or finishing. The caller's own leases are excluded, so that its heartbeat
-# can still renew them after the whole process was paused.
-FROM_EXPIRED_LEASES = f"""
-        FROM django_pgqueue_job AS j
-        WHERE j.state = 'running' AND j.lease_until < statement_timestamp() {EXCLUDE_OWN_LEASES}
-"""
-# The job cannot run again: it is out of attempts or generations, or cancellation was requested.
-IS_EXHAUSTED = (
-    f"(j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL OR j.generation >= {MAX_GENERATION})"
-)
-# The job had already lost a lease before the one that has now expired. Index: the job ID of failures.
-NEEDS_ISOLATION = """(j.attempts > 1 AND (SELECT count(*) > 0 FROM django_pgqueue_failure AS f
-                                          WHERE f.job_id = j.id AND f.kind = 'lease_expired'))"""
-_IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
-          AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
-          AND NOT j.queue = ANY (%(excluded)s::text[])
-"""
-_FROM_RECLAIMABLE = f"{FROM_EXPIRED_LEASES} AND {_IS_RECLAIMABLE}"
-RECLAIM = f"""
-    WITH candidate AS MATERIALIZED (
-        SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at {_FROM_RECLAIMABLE} {JOB_ID_FILTER}
-        ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
-    ), lost AS (
-        INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
-                                            message, traceback, will_retry, lease_expired_at)
-        SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               'The lease expired; the job was claimed again.', '', true, lease_until FROM candidate
-    )
-    UPDATE django_pgqueue_job AS j
-    SET state = 'running', generation = j.generation + 1,
-        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT},
-        needs_isolation = NULLIF({NEEDS_ISOLATION}, false)
-    WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
-    RETURNING {LEASE_COLUMNS}, NULL::float8
-"""
-
-
-def reclaim(
-    *,
-    worker: str,
-    queues: Sequence[str] | None = None,
-    excluded_queues: Sequence[str] = (),
-    held: Collection[LeaseKey] = (),
-    only_ids: Sequence[int] | None = None,
-    limit: int = 1,
-    lease: timedelta = LEASE.default,
-    using: str | None = None,
-) -> list[Lease]:
-    """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
-
-    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. So are the
-    caller's own leases, listed in `held`, because the caller may still renew them. For the other arguments,
-    see `claim()`.
-    """
-    if limit < 1:
-        return []
-    using = get_queue_database(using)
-    params = {
-        "queues": None if queues is None else list(queues),
-        "excluded": list(excluded_queues),
-        **build_lease_exclusion_params(held),
-        "only_ids": None if only_ids is None else list(only_ids),
-        "limit": limit,
-        "lease": lease,
-        "worker": worker,
-    }
-    return sort_by_priority(_execute_claim_query(RECLAIM, params, worker, lease, using))
-
-
-# The expired leases that a worker deals with: the jobs that it can reclaim, and the jobs that cannot run again. Any
-# worker can finish the latter, even if their queue is paused or is not one of its own.
-_FROM_RECOVERABLE = f"{FROM_EXPIRED_LEASES} AND ({IS_EXHAUSTED} OR {_IS_RECLAIMABLE})"
-# The only scan of the running jobs while no lease has expired. Reads pgqueue_job_running without locks.
-HAS_EXPIRED_LEASES = f"SELECT count(*) > 0 {_FROM_RECOVERABLE}"
-
-
-def has_expired_leases(
-    *, queues: Sequence[str] | None, excluded_queues: Collection[str], held: Collection[LeaseKey], using: str
-) -> bool:
-    """Return whether a job with an expired lease can be reclaimed, or cannot run again and must be finished.
-
-    For the arguments, see `reclaim()`. Jobs that cannot run again count in all queues.
-    """
-    params = {
-        "queues": None if queues is None else list(queues),
-        "excluded": list(excluded_queues),
-        **build_lease_exclusion_params(held),
-    }
-    return bool(fetch_all(HAS_EXPIRED_LEASES, params, using)[0][0])
-
-
-# FOR SHARE conflicts with every write lock, so rows that are being written are skipped.
-SELECT_EXPIRED_LEASES = f"""
-    SELECT j.id, j.generation, {CLAIM_TIME} {_FROM_RECOVERABLE} ORDER BY j.id FOR SHARE OF j SKIP LOCKED
-"""
-
-# A lease owner retries a locked row every 50 ms, and reconnects within 2 seconds after an outage.
-GRACE_AFTER_LOCK_SECONDS = 0.5
-GRACE_AFTER_OUTAGE_SECONDS = 3.0
-# Limit restarts of the grace period, so that jobs of dead workers are reclaimed even if every statement is
-# slow.
-MAX_GRACE_RESTARTS = 3
-
-
-class ReclaimGracePeriod:
-    """Gives workers a short time to renew an expired lease before another worker reclaims or fails the job.
-
-    A lease can expire while its worker is healthy, if a lock or a database outage delays the heartbeat.
-    """
-
-    def __init__(self, *, using: str) -> None:
-        self._using = using
-        self._grace_started_at: dict[LeaseKey, float] = {}
-        self._keys_past_grace: set[LeaseKey] = set()
-        self._in_outage = False
-        self._needs_rescan = False  # Expired leases were being tracked when the outage began.
-        self._outage_count = 0  # Reset when a scan finds no leases, or one past its grace period.
-        self._outage_grace_until = 0.0  # No grace period ends before this monotonic time.
-
-    def record_outage(self) -> None:
-        """Record a database outage or a table lock, during which workers could not renew leases.
-
-        The delay before expired leases are reclaimed starts again, to give their owners time to renew them.
-        This happens at most MAX_GRACE_RESTARTS times in a row.
-        """
-        if not self._in_outage and self._outage_count < MAX_GRACE_RESTARTS:
-            self._outage_count += 1
-            self._needs_rescan = bool(self._grace_started_at or self._keys_past_grace)
-            self._grace_started_at, self._keys_past_grace = {}, set()
-            self._in_outage = True
-
-    def scan_expired_leases(self, params: dict[str, Any]) -> list[LeaseKey]:
-        """Start the grace period of newly expired leases, and return the keys of those whose period has ended.
-
-        An expired lease first gets a short grace period in which its owner can still renew it. If the job
-        table is locked, owners cannot renew, so this records an outage and raises OperationalError.
-        """
-        try:
-            with atomic_with_short_lock_timeout(self._using), connections[self._using].cursor() as cursor:
-                # Same lock as a renewal.
-                cursor.execute("LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
-                cursor.execute(SELECT_EXPIRED_LEASES, params)
-                keys = cursor.fetchall()
-        except OperationalError as error:
-            if is_lock_timeout(error):
-                self.record_outage()
-            raise
-        return self.record_expired_leases(keys)
-
-    def record_expired_leases(self, keys: Sequence[LeaseKey]) -> list[LeaseKey]:
-        """Record all the leases that a scan found expired, and return those whose grace period has ended."""
-        now = time.monotonic()
-        self._needs_rescan = False
-        if self._in_outage:
-            self._outage_grace_until = now + GRACE_AFTER_OUTAGE_SECONDS
-            self._in_outage = False
-        grace_starts_at = max(now, self._outage_grace_until - GRACE_AFTER_LOCK_SECONDS)
-        found = {
-            key: self._grace_started_at.get(key, grace_starts_at)
-            for key in keys
-            if key not in self._keys_past_grace
-        }
-        self._grace_started_at = {
-            key: since for key, since in found.items() if now - since < GRACE_AFTER_LOCK_SECONDS
-        }
-        past_grace = [key for key in keys if key not in self._grace_started_at]
-        self._keys_past_grace = set(past_grace)
-        if past_grace or not keys:
-            self._outage_count = 0
-        return past_grace
-
-    @property
-    def seconds_until_next_scan(self) -> float | None:
-        """The seconds until expired leases should be checked again, or None if none awaits reclaiming."""
-        if not self._grace_started_at:
-            return GRACE_AFTER_LOCK_SECONDS if self._needs_rescan else None
-        return max(min(self._grace_started_at.values()) + GRACE_AFTER_LOCK_SECONDS - time.monotonic(), 0.0)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Renewal:
-    """The result of `renew()`. Leases are identified by `Lease.key`.
-
-    Attributes:
-        renewed: The leases that were extended.
-        cancel_requested: The renewed leases whose jobs have a cancellation request.
-        busy: Leases that are still owned, but were not extended because the job's row is locked.
-        lost: The renewals that were rejected because the lease is no longer valid.
-        errors: The database error for each lease whose row could not be updated. Its ownership is unknown.
-    """
-
-    renewed: frozenset[LeaseKey] = frozenset()
-    cancel_requested: frozenset[LeaseKey] = frozenset()
-    busy: frozenset[LeaseKey] = frozenset()
-    lost: tuple[RejectedWrite, ...] = ()
-    errors: Mapping[LeaseKey, DatabaseError] = field(default_factory=dict)
-
-
-def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
-    """Extend each lease by its duration, counted from now, without waiting for locked rows.
-
-    A lease is renewed only if it still owns its job. With strict fencing, it must also be unexpired. Each
-    lost lease is recorded as a `Rejection`.
-
-    Args:
-        leases: The leases to renew.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        A `Renewal` that lists the renewed, busy and lost leases.
-
-    Raises:
-        DatabaseError: If the database is unavailable, or the update fails inside the caller's transaction.
-    """
-    using = get_queue_database(using)
-    renewal = extend_leases(leases, using=using)
-    record_rejections(renewal.lost, using=using)
-    return renewal
-
-
-def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
-    """Extend leases in the database, and return which were renewed, locked or lost.
-
-    Unlike `renew()`, this saves no `Rejection` rows for the lost leases. The caller decides which to save.
-    """
-    ordered = sorted(leases, key=lambda lease: lease.job_id)
-    if not ordered:
-        return Renewal()
-    rows: list[Any] = []
-    errors: dict[LeaseKey, DatabaseError] = {}
-
-    def extend_lease_batch(batch: Sequence[Lease]) -> None:
-        rows.extend(_execute_lease_renewal(batch, using))
-
-    if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
-        extend_lease_batch(ordered)
-    else:
-        process_batch_isolating_errors(
-            extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
-        )
-    renewed = frozenset((row[0], row[1], row[2]) for row in rows)
-    missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
-    rejections = _ignore_lease_expiry_of_locked_jobs(
-        diagnose_failed_job_updates(missing, JobWriteKind.RENEW, using=using), using
-    )
-    return Renewal(
-        renewed=renewed,
-        cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
-        busy=frozenset(
-            lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None
-        ),
-        lost=tuple(rejection for rejection in rejections if rejection),
-        errors=errors,
-    )
-
-
-# Locks the jobs of the claims that are still current, in ID order, and skips locked rows.
-# Index: pgqueue_job_running or the primary key.
-LOCK_OWNED_JOBS = f"""held AS MATERIALIZED (
-        SELECT j.id FROM django_pgqueue_job AS j
-        JOIN {unnest_sql(*CLAIM_ARRAYS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
-            ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
-        WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running'
-          AND (NOT w.strict OR j.lease_until > clock_timestamp())
-        ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
-    )"""
-
-# Extends the given leases. It never waits for a row lock, because the job's own fenced transaction may hold
-# it. This is a HOT update, because no index contains lease_until.
-RENEW = f"""
-    WITH {LOCK_OWNED_JOBS}
-    UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
-    FROM {unnest_sql(*CLAIM_ARRAYS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
-    WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
-      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
-    RETURNING w.id, w.generation, w.claimed, j.cancel_requested_at IS NOT NULL
-"""
-
-
-def _execute_lease_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
-    params = {
-        **build_lease_sql_params(leases),
-        "leases": [lease.duration for lease in leases],
-        "stricts": [lease.is_strict for lease in leases],
-    }
-    return fetch_all(RENEW, params, using)
-
-
-def _ignore_lease_expiry_of_locked_jobs(
-    rejections: list[RejectedWrite | None], using: str
-) -> list[RejectedWrite | None]:
-    """Discard the "lease expired" entries in `rejections` for jobs whose rows are currently locked.
-
-    The lock may belong to the task's own transaction, which renews the lease before it commits. Return the
-    list with None in place of each discarded entry.
-    """
-    expired = [
-        rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED
-    ]
-    if not expired:
-        return rejections
-    with transaction.atomic(using=using):
-        jobs = Job.objects.using(using).expired().filter(pk__in=expired).order_by("pk")
-        unlocked_ids = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
-    return [
-        None
-        if rejection and rejection.verdict == Verdict.EXPIRED and rejection.job_id not in unlocked_ids
-        else rejection
-        for rejection in rejections
-    ]

@@ -16,8 +16,8 @@ from django.db import connections
 from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
 from ..models import Job
 from ..serialization import sanitize_text
-from .claim import LOCK_OWNED_JOBS
 from .lease import Lease, LeaseKey, build_lease_sql_params
+from .renew import LOCK_OWNED_JOBS
 
 MAX_NOTE_LENGTH = 500
 PROGRESS_INTERVAL_SECONDS = 1.0

@@ -18,9 +18,9 @@ from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs import reporting
 from ..jobs.callbacks import DUE_CALLBACK, enqueue_failure_callbacks
-from ..jobs.claim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER
 from ..jobs.lease import LeaseKey, build_lease_exclusion_params
 from ..jobs.outcomes import AT_MOST_ONCE_ADVICE, JobEndedByQueue
+from ..jobs.reclaim import FROM_EXPIRED_LEASES, IS_EXHAUSTED, JOB_ID_FILTER
 from ..policies.workflows import update_dependents_and_report_cancellations
 
 EXPIRE_BATCH = 500
@@ -88,7 +88,7 @@ class JobExpirer:
 
 
 # Jobs whose lease has expired and that cannot run again. The index and locks are the same as for reclaiming in
-# `jobs.claim`.
+# `jobs.reclaim`.
 _FROM_EXHAUSTED = f"{FROM_EXPIRED_LEASES} AND {IS_EXHAUSTED}"
 FINALIZE_EXHAUSTED = f"""
     WITH exhausted AS MATERIALIZED (

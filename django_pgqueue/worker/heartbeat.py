@@ -2,7 +2,7 @@
 
 `Worker` starts it. Each heartbeat also records rejected renewals, and updates this process's row in the worker
 table. The replies report lost leases, cancellation requests and drain requests. The statement that renews leases
-is in `jobs.claim`. About once a second, the same thread saves the progress of running jobs, if it has changed.
+is in `jobs.renew`. About once a second, the same thread saves the progress of running jobs, if it has changed.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from ..db.errors import (
     is_transient_error,
     process_batch_isolating_errors,
 )
-from ..jobs.claim import extend_leases
 from ..jobs.claimed_job import ClaimedJob, Phase, StopReason
 from ..jobs.lease import LeaseKey, seconds_since_boot
 from ..jobs.progress import PROGRESS_INTERVAL_SECONDS, ProgressReport, save_progress
 from ..jobs.rejections import RejectedWrite, record_rejections
+from ..jobs.renew import extend_leases
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Job, Worker
 from ..monitoring.stats import Histogram

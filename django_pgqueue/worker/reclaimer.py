@@ -15,7 +15,9 @@ from django.db import DatabaseError, connections
 
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import StepErrorHandler, is_lock_timeout, is_transient_error
-from ..jobs.claim import (
+from ..jobs.lease import Lease, LeaseKey, build_lease_exclusion_params
+from ..jobs.outcomes import JobEndedByQueue
+from ..jobs.reclaim import (
     GRACE_AFTER_LOCK_SECONDS,
     IS_EXHAUSTED,
     NEEDS_ISOLATION,
@@ -23,8 +25,6 @@ from ..jobs.claim import (
     has_expired_leases,
     reclaim,
 )
-from ..jobs.lease import Lease, LeaseKey, build_lease_exclusion_params
-from ..jobs.outcomes import JobEndedByQueue
 from ..log import log_extra, logger
 from ..maintenance.expire import EXHAUST_BATCH, finalize_exhausted_jobs
 from ..policies.queues import QueueSelector

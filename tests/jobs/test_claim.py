@@ -11,7 +11,8 @@ from django.db import IntegrityError, OperationalError, connection, transaction
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_GENERATION, State, Verdict
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim
+from django_pgqueue.jobs import renew as jobs_renew
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
@@ -119,7 +120,7 @@ def test_claim_respects_limit_with_stale_planner_statistics():
         assert len(claim.claim(worker="A", limit=5, queues=["default", "other"])) == 5
         assert Job.objects.running().count() == 10
         expire(*Job.objects.running().values_list("pk", flat=True))
-        assert len(claim.reclaim(worker="B", limit=5)) == 5
+        assert len(reclaim.reclaim(worker="B", limit=5)) == 5
         Job.objects.running().update(max_attempts=1)
         expire(*Job.objects.running().values_list("pk", flat=True))
         assert len(maintenance_expire.finalize_exhausted_jobs(limit=5)) == 5
@@ -129,12 +130,14 @@ def test_reclaim_respects_queue_selection_and_exclusion():
     ids = {queue: new_job(queue=queue) for queue in "abc"}
     claim.claim(worker="A", limit=3)
     expire(*ids.values())
-    assert claim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
-    assert claim.reclaim(worker="B", excluded_queues=["b", "c"], limit=10) == []
-    assert [lease.job_id for lease in claim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [
+    assert (
+        reclaim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
+    )
+    assert reclaim.reclaim(worker="B", excluded_queues=["b", "c"], limit=10) == []
+    assert [lease.job_id for lease in reclaim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [
         ids["c"]
     ]
-    assert [lease.job_id for lease in claim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
+    assert [lease.job_id for lease in reclaim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
 
 
 def test_only_expired_jobs_that_may_run_again_are_reclaimed():
@@ -144,7 +147,7 @@ def test_only_expired_jobs_that_may_run_again_are_reclaimed():
     for job_id in stopping:
         transitions.cancel(job_id)
     expire(*exhausted, *stopping, orphan)
-    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [orphan]
+    assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [orphan]
     assert row(healthy[0]).generation == 1
 
 
@@ -153,7 +156,7 @@ def test_reclaim_does_not_require_worker_row():
     orphans = new_jobs(20)
     claim.claim(worker="same name", limit=20)
     expire(*orphans)
-    claimed = claim.reclaim(worker="same name", limit=20)
+    claimed = reclaim.reclaim(worker="same name", limit=20)
     assert Counter(lease.generation for lease in claimed) == {2: 20}
 
 
@@ -164,7 +167,7 @@ def test_renewing_one_lease_does_not_renew_other_leases_of_the_worker():
     lease = claim_one("same name")
     assert lease.job_id == own
     before = row(old).lease_until
-    claim.renew([lease])
+    jobs_renew.renew([lease])
     assert row(old).lease_until == before
 
 
@@ -172,7 +175,7 @@ def test_worker_with_shorter_lease_setting_cannot_reclaim_job_early():
     """The deadline is stored in the row by the claimer."""
     new_job()
     claim_one("A", lease=timedelta(seconds=60))
-    assert claim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
+    assert reclaim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
 
 
 def test_ordinary_claim_skips_jobs_with_expired_leases():
@@ -180,7 +183,7 @@ def test_ordinary_claim_skips_jobs_with_expired_leases():
     lease = claim_one()
     expire(lease.job_id)
     assert claim.claim(worker="B") == []
-    assert len(claim.reclaim(worker="B")) == 1
+    assert len(reclaim.reclaim(worker="B")) == 1
 
 
 def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
@@ -190,8 +193,8 @@ def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
     assert claimed_ids(limit=10) == [last_but_one, usual]
     assert row(last).state == "ready"
     expire(last_but_one, usual)
-    assert [lease.job_id for lease in claim.reclaim(worker="B", limit=10)] == [usual]
-    (reply,) = claim.renew([recover_lease(last_but_one)._replace(generation=1)]).lost
+    assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [usual]
+    (reply,) = jobs_renew.renew([recover_lease(last_but_one)._replace(generation=1)]).lost
     assert reply.verdict == Verdict.SUPERSEDED
 
 
@@ -207,7 +210,7 @@ def test_expired_job_fails_if_it_has_been_claimed_the_maximum_number_of_times():
     job_id = new_job(generation=MAX_GENERATION - 1, max_attempts=5)
     claim_one()
     expire(job_id)
-    assert claim.reclaim(worker="B") == []
+    assert reclaim.reclaim(worker="B") == []
     assert [exhausted.state for exhausted in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert "cannot be claimed again" in Failure.objects.get().message
 
@@ -225,7 +228,7 @@ def test_job_ids_and_claim_counters_can_exceed_32_bits():
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
-    assert claim.renew([lease]).renewed == {lease.key}
+    assert jobs_renew.renew([lease]).renewed == {lease.key}
     assert consumer.complete(lease) == Verdict.ACCEPTED
 
 
@@ -246,7 +249,7 @@ def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
         leases = claim.claim(worker="A", queues=["default"], limit=50)
     with django_assert_num_queries(1):
-        claim.renew(leases)
+        jobs_renew.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in leases], using="default")
 

@@ -7,7 +7,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 
 from django_pgqueue import LeaseLost, consumer
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import reclaim
 from django_pgqueue.jobs.fence import WorkerShutdown
 from django_pgqueue.models import Job, Rejection
 from testproject.shop.models import Order
@@ -126,7 +126,7 @@ def test_job_cannot_be_reclaimed_during_lease_checked_transaction(block, context
     with getattr(context, block)():
         create_order()
         DatabaseThread(lambda: assert_row_locked(context.job_id)).result()
-        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
     assert order_numbers() == {"1"}
     assert not Rejection.objects.exists()
 

@@ -10,7 +10,7 @@ from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import LeaseLost, task
-from django_pgqueue.jobs import claim, store
+from django_pgqueue.jobs import reclaim, renew, store
 from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.testing import run_jobs
@@ -56,7 +56,7 @@ def wait_for_lease_expiry(context):
 
 
 def reclaim_in_thread():
-    return DatabaseThread(lambda: claim.reclaim(worker="B")).result()
+    return DatabaseThread(lambda: reclaim.reclaim(worker="B")).result()
 
 
 # Blocks that are longer than the lease
@@ -172,7 +172,7 @@ def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
 def test_strict_lease_checking_rejects_renewal_of_expired_lease():
     context = short_lease_context(may_expire_early=True)
     wait_for_lease_expiry(context)
-    assert [reply.verdict for reply in claim.renew([context.claimed_job.lease]).lost] == ["expired"]
+    assert [reply.verdict for reply in renew.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])
@@ -332,7 +332,7 @@ def test_stale_lease_does_not_renew_reclaimed_job():
     new_job()
     lease = claim_one("A", lease=LONG)
     expire(lease.job_id)
-    (newer,) = claim.reclaim(worker="B")
+    (newer,) = reclaim.reclaim(worker="B")
     before = row(lease.job_id).lease_until
     store.renew_lease_of_locked_job(lease, using="default")
     assert row(newer.job_id).lease_until == before

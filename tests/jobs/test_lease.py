@@ -12,7 +12,7 @@ from django.utils import timezone
 
 from django_pgqueue import JobContext, consumer
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim, renew
 from django_pgqueue.jobs.claimed_job import CommittedResult
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_sql_params
@@ -73,7 +73,7 @@ def test_all_queries_that_return_leases_return_the_same_columns(job: Job) -> Non
     assert claimed.waited is not None and orphan.waited is None  # Only a claim measures wait time.
     assert orphan == claimed._replace(waited=None)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
-    (reclaimed,) = claim.reclaim(worker="you", lease=MINUTE)
+    (reclaimed,) = reclaim.reclaim(worker="you", lease=MINUTE)
     assert lease_matches_job(reclaimed, job)
     assert reclaimed.generation == 13
 
@@ -111,7 +111,7 @@ def test_claim_time_keeps_microseconds_during_dst_transition(
     (found,) = claim.find_orphaned_leases(worker="me", known={lease.key}, lease=MINUTE, using="default")
     assert found.claimed == int(second.timestamp()) * 1_000_000 + 123457
     assert found.claimed_at == (second if use_tz else second.astimezone(ZoneInfo(zone)).replace(tzinfo=None))
-    assert claim.renew([found]).renewed == {found.key}
+    assert renew.renew([found]).renewed == {found.key}
     assert consumer.complete(lease) == "superseded"
     assert consumer.complete(found) == "accepted"
 

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 
 from django_pgqueue import LeaseLost, consumer, task
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim, renew
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
 from testproject.lab.waiting import until
@@ -352,9 +352,9 @@ def test_write_is_rejected_and_logged_even_if_recording_fails(caplog):
     Job.objects.create(task="shop.tasks.send")
     (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    (second,) = claim.reclaim(worker="B")
+    (second,) = reclaim.reclaim(worker="B")
     assert consumer.complete(first) == "superseded"
-    assert claim.renew([first]).lost[0].verdict == "superseded"
+    assert renew.renew([first]).lost[0].verdict == "superseded"
     assert consumer.complete(second) == "accepted"
     assert not Rejection.objects.exists()
     assert [record.event for record in caplog.records].count("rejection_not_saved") == 2
@@ -371,7 +371,7 @@ def test_rejection_record_survives_set_rollback() -> None:
     noop.enqueue()
     first = claim_one()
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    claim.reclaim(worker="B")
+    reclaim.reclaim(worker="B")
     with transaction.atomic():
         assert consumer.complete(first) == "superseded"
         transaction.set_rollback(True)

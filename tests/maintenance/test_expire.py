@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue import consumer, operations, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_finished
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import reclaim
 from django_pgqueue.maintenance import expire
 from django_pgqueue.models import Event, Job
 from tests.support.tools import claim_one, new_job, row, session
@@ -106,7 +106,7 @@ def test_started_job_does_not_expire(action: str) -> None:
         consumer.release(lease, delay=HOUR)
     else:
         Job.objects.update(lease_until=PAST)
-        (again,) = claim.reclaim(worker="B")
+        (again,) = reclaim.reclaim(worker="B")
         consumer.release(again)
     Job.objects.filter(expires_at__isnull=False).update(expires_at=PAST)
     assert expire.cancel_expired_jobs() == 0

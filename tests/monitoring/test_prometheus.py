@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus
@@ -73,7 +73,7 @@ def test_rejections_metric_counts_rejected_completions_but_not_accepted_ones() -
     Job.objects.create(task="shop.tasks.send")
     (first,) = claim.claim(worker="A")
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
-    (second,) = claim.reclaim(worker="B")
+    (second,) = reclaim.reclaim(worker="B")
     superseded, total = counts()
     assert consumer.complete(first) == "superseded"
     assert counts() == (superseded + 1, total + 1)

@@ -16,7 +16,7 @@ from django.utils import timezone
 import django_pgqueue
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import MAX_ACTOR, Verdict
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim, renew
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import transitions
@@ -106,7 +106,7 @@ def test_revoking_lease_requeues_job_and_rejects_completion_by_old_worker() -> N
     event = Event.objects.get()
     assert (event.kind, event.generation, event.actor, event.note) == ("lease_revoked", 1, "anna", "from A")
     assert consumer.complete(lease) == Verdict.NOT_RUNNING
-    assert claim.renew([lease]).lost
+    assert renew.renew([lease]).lost
     assert claim_one("B").attempt == 2
     assert consumer.complete(lease) == Verdict.SUPERSEDED
 
@@ -115,7 +115,7 @@ def test_revoke_lease_applies_only_to_the_current_claim() -> None:
     job_id = new_job()
     claim_one("A")
     expire(job_id)
-    (newer,) = claim.reclaim(worker="B")
+    (newer,) = reclaim.reclaim(worker="B")
     reply = operations.revoke_lease(job_id, generation=1)
     assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
     assert consumer.complete(newer) == Verdict.ACCEPTED

@@ -10,6 +10,7 @@ from django_pgqueue import Backoff, JobContext, consumer, task
 from django_pgqueue.constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, State, Verdict
 from django_pgqueue.consumer import fail
 from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.jobs import reclaim, renew
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -227,7 +228,7 @@ def test_retry_clears_cancel_request():
     job_id = create_job_in_state("cancelled")
     transitions.retry(job_id)
     lease = claim_one()
-    assert jobs_claim.renew([lease]).cancel_requested == frozenset()
+    assert renew.renew([lease]).cancel_requested == frozenset()
     assert consumer.release(lease) == Verdict.ACCEPTED
     assert row(job_id).state == "ready"
 
@@ -243,9 +244,9 @@ def test_second_cancel_request_keeps_the_time_of_the_first():
 def test_heartbeat_reports_cancel_request():
     job_id = new_job()
     lease = claim_one()
-    assert jobs_claim.renew([lease]).cancel_requested == frozenset()
+    assert renew.renew([lease]).cancel_requested == frozenset()
     transitions.cancel(job_id)
-    reply = jobs_claim.renew([lease])
+    reply = renew.renew([lease])
     assert reply.renewed == reply.cancel_requested == {lease.key}
 
 
@@ -254,7 +255,7 @@ def test_expired_lease_with_cancel_request_is_not_reclaimed():
     claim_one()
     transitions.cancel(job_id)
     expire(job_id)
-    assert jobs_claim.reclaim(worker="B") == []
+    assert reclaim.reclaim(worker="B") == []
     assert [job.state for job in maintenance_expire.finalize_exhausted_jobs()] == ["cancelled"]
 
 

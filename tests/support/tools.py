@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 from django.db import connection, transaction
 
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs, report_exhausted_jobs
 from django_pgqueue.models import Job, Rejection
@@ -49,7 +49,7 @@ def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:
 def expire_and_reclaim(lease: Lease, worker: str = "B") -> Lease:
     """Expire the lease, reclaim the job as another worker, and return the new lease."""
     expire(lease.job_id)
-    (newer,) = claim.reclaim(worker=worker)
+    (newer,) = reclaim.reclaim(worker=worker)
     assert newer.job_id == lease.job_id
     return newer
 

@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import renew as jobs_renew
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
@@ -40,7 +40,7 @@ def snooze(lease):
 
 
 def renew(lease):
-    reply = claim.renew([lease])
+    reply = jobs_renew.renew([lease])
     if reply.renewed:
         return Verdict.ACCEPTED
     (rejection,) = reply.lost

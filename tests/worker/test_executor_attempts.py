@@ -12,7 +12,8 @@ from django_pgqueue import Backoff, DoNotRetry, JobContext, Retry, Snooze, task
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.constants import FINISHED_STATES, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete, fail, release
-from django_pgqueue.jobs.claim import claim, reclaim
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.reclaim import reclaim
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry

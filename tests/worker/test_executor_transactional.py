@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue import Backoff, task
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import reclaim
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.executor import JobExecutor
@@ -130,7 +130,7 @@ def test_worker_does_not_run_job_that_another_worker_has_reclaimed():
     charge.enqueue("1")
     claimed_job = build_claimed_job(claim_one("A"))
     expire(claimed_job.lease.job_id)
-    assert claim.reclaim(worker="B")
+    assert reclaim.reclaim(worker="B")
     assert run(claimed_job) is None  # The rejection is recorded, so there is no outcome to save.
     assert get_order_numbers() == set()
     rejection = only_rejection(claimed_job.lease.job_id)
@@ -143,7 +143,7 @@ def test_job_cannot_be_reclaimed_during_its_transaction():
     expire(job_id)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job_id)
-        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
     assert run(claimed_job) is not None
     assert (row(job_id).state, row(job_id).generation, get_order_numbers()) == ("done", 1, {"1"})
 

@@ -11,7 +11,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer, operations
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, renew
+from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.policies.queues import QueueSelector
 from django_pgqueue.worker.claimer import JobClaimer
@@ -39,7 +40,7 @@ def make_reclaimer(
 @pytest.mark.django_db(transaction=True)
 def test_job_with_expired_lease_is_reclaimed_only_after_a_grace_period(monkeypatch) -> None:
     clock = FakeClock()
-    monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
+    monkeypatch.setattr("django_pgqueue.jobs.reclaim.time", clock)
     monkeypatch.setattr("django_pgqueue.worker.reclaimer.time", clock)
     job_id = new_job()
     lease = claim_one("owner")
@@ -53,7 +54,7 @@ def test_job_with_expired_lease_is_reclaimed_only_after_a_grace_period(monkeypat
         clock.now += seconds - 0.1
         assert reclaim(reclaimer) == []
         assert 0 < reclaimer.seconds_until_wakeup <= 0.11
-        assert claim.renew([lease]).renewed  # The owner renews within the grace period.
+        assert renew.renew([lease]).renewed  # The owner renews within the grace period.
         clock.now += 10
         assert reclaim(reclaimer) == []
         assert reclaimer.is_idle
@@ -81,7 +82,7 @@ def test_expired_job_is_still_reclaimed_after_slow_database_response(clock) -> N
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """Replace the reclaimer's clock with a FakeClock."""
     clock = FakeClock()
-    monkeypatch.setattr("django_pgqueue.jobs.claim.time", clock)
+    monkeypatch.setattr("django_pgqueue.jobs.reclaim.time", clock)
     monkeypatch.setattr("django_pgqueue.worker.reclaimer.time", clock)
     return clock
 
@@ -192,7 +193,7 @@ def test_earlier_task_errors_do_not_delay_reclaiming_jobs(clock) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
-    for take in (claim.claim, claim.reclaim):
+    for take in (claim.claim, jobs_reclaim.reclaim):
         for lease in take(worker="gone", limit=2):
             expire(lease.job_id)
     registry = LeaseRegistry(threading.Event())
@@ -213,9 +214,9 @@ def create_suspects(*queues: str) -> list[Lease]:
     """Reclaim one job per queue name after its second lost lease."""
     for queue in queues:
         new_job(queue=queue)
-    for take in (claim.claim, claim.reclaim):
+    for take in (claim.claim, jobs_reclaim.reclaim):
         expire(*(lease.job_id for lease in take(worker="gone", limit=len(queues))))
-    return claim.reclaim(worker="stopping", limit=len(queues))
+    return jobs_reclaim.reclaim(worker="stopping", limit=len(queues))
 
 
 def claim_ready_jobs(registry: LeaseRegistry, slots: int = 5) -> list[Lease]:

@@ -15,10 +15,10 @@ from ...compat import Task
 from ...conf import get_middleware_by_backend
 from ...constants import LEASE, MAX_ARGUMENT_BYTES, UNFINISHED_STATES, EventKind, State
 from ...db.routing import get_queue_database
-from ...jobs.claim import reclaim
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.enqueue import EnqueueRequest, enqueue
 from ...jobs.lease import seconds_since_boot
+from ...jobs.reclaim import reclaim
 from ...log import jobs_logger, logger
 from ...models import Event, Failure, Job
 from ...operations.transitions import run_now

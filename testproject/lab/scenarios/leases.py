@@ -10,7 +10,7 @@ from django.db import connections, transaction
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import LEASE, FencingMode
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim, renew
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
@@ -58,11 +58,11 @@ def stale_writes(lab: ScenarioContext) -> None:
         "the lease has expired",
         "SELECT lease_until < statement_timestamp() FROM django_pgqueue_job WHERE id = 1",
     )
-    (new,) = claim.reclaim(worker="worker-B", using=ALIAS)
-    lab.record.call("claim.reclaim(worker='worker-B')", _describe_lease(new))
+    (new,) = reclaim.reclaim(worker="worker-B", using=ALIAS)
+    lab.record.call("reclaim.reclaim(worker='worker-B')", _describe_lease(new))
     lab.check("the job is reclaimed at generation 2", new.generation == 2, new.generation)
-    renewal = claim.renew([old], using=ALIAS)
-    lab.record.call("claim.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
+    renewal = renew.renew([old], using=ALIAS)
+    lab.record.call("renew.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
     error = RuntimeError("too late")
     replies = [
         _complete(lab, old),
@@ -122,8 +122,8 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         replies == ["cancellation requested"],
         replies,
     )
-    renewal = claim.renew([lease], using=ALIAS)
-    lab.record.call("claim.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
+    renewal = renew.renew([lease], using=ALIAS)
+    lab.record.call("renew.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
     lab.check("the next heartbeat reports the cancellation request", lease.key in renewal.cancel_requested)
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_pgqueue.jobs.claim import GRACE_AFTER_OUTAGE_SECONDS
+from django_pgqueue.jobs.reclaim import GRACE_AFTER_OUTAGE_SECONDS
 
 from .. import invariants
 from ..chaos import ABORTED, CONCURRENCY, CONNECTION_ERRORS, MAX_CONNECTIONS, FaultInjector

@@ -13,7 +13,7 @@ from django.db.models.functions import Now
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import LeaseLost
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Rejection
 from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
@@ -65,7 +65,7 @@ def test_article_sql_gives_documented_results_on_job_table():
 def test_only_new_owner_can_complete_reclaimed_job():
     job_id = new_job()
     old = claim_one("A")
-    assert claim.reclaim(worker="B") == []  # The lease has not expired yet.
+    assert reclaim.reclaim(worker="B") == []  # The lease has not expired yet.
 
     newer = expire_and_reclaim(old)
     assert newer.key[:2] == (job_id, 2)
@@ -120,7 +120,7 @@ def test_lease_deadline_counts_from_claim_not_from_transaction_start():
         assert claimed_until - started > duration + timedelta(seconds=1)
 
         before = database_now()
-        assert claim.renew([lease]).renewed == {lease.key}
+        assert renew.renew([lease]).renewed == {lease.key}
         assert row(lease.job_id).lease_until >= before + duration
 
 
@@ -134,7 +134,7 @@ def test_reclaim_sees_lease_that_expired_during_transaction():
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(0.01)")
         assert Job.objects.expired().filter(lease_until__gt=Now() - timedelta(seconds=5)).exists()
-        (lease,) = claim.reclaim(worker="B")
+        (lease,) = reclaim.reclaim(worker="B")
     assert lease.key[:2] == (job_id, 2)
 
 
@@ -159,7 +159,7 @@ def test_strict_lease_checking_rejects_completion_after_lease_expiry():
     rejection = only_rejection(lease.job_id)
     assert (rejection.verdict, rejection.seen_lease_until) == ("expired", job.lease_until)
     assert timedelta(seconds=5) <= rejection.late_by < timedelta(minutes=1)
-    assert claim.reclaim(worker="B")[0].generation == 2
+    assert reclaim.reclaim(worker="B")[0].generation == 2
 
 
 def test_repeated_completions_by_previous_worker_are_all_rejected():
@@ -260,8 +260,8 @@ def test_job_that_kills_workers_stops_at_max_attempts():
     claim_one("A")
     for generation in (2, 3):
         expire(job_id)
-        assert claim.reclaim(worker="B")[0].generation == generation
+        assert reclaim.reclaim(worker="B")[0].generation == generation
     expire(job_id)
-    assert claim.reclaim(worker="B") == []
+    assert reclaim.reclaim(worker="B") == []
     assert [job.state for job in maintenance_expire.finalize_exhausted_jobs()] == ["failed"]
     assert (row(job_id).state, row(job_id).attempts, row(job_id).generation) == ("failed", 3, 3)

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import claim, reclaim
 from tests.integration.articles.test_walkthrough import ARTICLES_CLAIM
 from tests.integration.plans.explain import explain
 
@@ -35,7 +35,7 @@ def test_separate_queries_for_ready_and_expired_jobs_are_cheaper_than_one_combin
         run(ARTICLES_INDEX)
         combined = explain(lambda: run(ARTICLES_CLAIM), using="default")
         ready = explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
-        expired = explain(lambda: claim.reclaim(worker="w"), using="default")
+        expired = explain(lambda: reclaim.reclaim(worker="w"), using="default")
         transaction.set_rollback(True)
 
     assert combined.rows == ready.rows == 1

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_pgqueue.db.connections import enable_prepared_statements
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
 from django_pgqueue.models import Job
 from tests.integration.plans.explain import explain
 from tests.support.tools import new_job, new_jobs
@@ -62,7 +62,9 @@ def fetch_row(statement):
 
 def claim_and_complete(limit):
     """Reclaim, claim and complete jobs as the worker loop does. Return the leases."""
-    taken = claim.reclaim(worker="w", limit=limit) + claim.claim(worker="w", queues=["default"], limit=limit)
+    taken = reclaim.reclaim(worker="w", limit=limit) + claim.claim(
+        worker="w", queues=["default"], limit=limit
+    )
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in taken], using="default")
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease, "1") for lease in taken], using="default")
@@ -111,7 +113,7 @@ def test_batch_update_query_plan_has_no_nested_loop_join(work, restore_autovacuu
         "mixed outcomes": lambda: finish.save_outcomes(
             [outcomes.AttemptOutcome.released(claimed[0]), *completions[1:]], using="default"
         ),
-        "renew": lambda: claim.extend_leases(claimed, using="default"),
+        "renew": lambda: renew.extend_leases(claimed, using="default"),
     }
     plan = explain(works[work], using="default", prepared=True)
     assert plan.rows == 300

@@ -14,7 +14,7 @@ from django.db import connection
 from django_pgqueue import consumer, operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.db.sql import fetch_all
-from django_pgqueue.jobs import bulk, claim, enqueue, finish, rejections, store
+from django_pgqueue.jobs import bulk, claim, enqueue, finish, reclaim, rejections, renew, store
 from django_pgqueue.jobs.lease import build_lease_sql_params
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import Progress, save_progress
@@ -108,7 +108,7 @@ def claim_and_renew():
     fetch_all(HAS_DUE_JOBS_SQL, {"queues": None, "excluded": [], "unknown": []}, DB)
     fetch_all(CANCEL_REQUESTS_SQL, build_lease_sql_params(leases), DB)
     claim.find_orphaned_leases(worker="w", known=(), lease=HOUR, using=DB)
-    claim.extend_leases(leases, using=DB)
+    renew.extend_leases(leases, using=DB)
     save_progress([(lease, Progress(0.5, "")) for lease in leases], using=DB)
     rejections.diagnose_failed_job_updates(leases, "complete", using=DB)
 
@@ -140,7 +140,7 @@ def recover_expired_leases():
         queues.QueueSelector(None, frozenset(), using=DB),
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(claim, "GRACE_AFTER_LOCK_SECONDS", 0)
+        patch.setattr(reclaim, "GRACE_AFTER_LOCK_SECONDS", 0)
         reclaimer.scan_if_due()
     assert len(reclaimer.reclaim(3)) == len(reclaimer.finalize_exhausted_jobs()) == 3
 

@@ -24,8 +24,7 @@ from django_pgqueue import operations
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.contrib.celery.revocations import is_revoked, record_revocations
-from django_pgqueue.jobs import claim, finish, outcomes, rejections, store
-from django_pgqueue.jobs.claim import ReclaimGracePeriod
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim, rejections, renew, store
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import (
     build_lease_exclusion_params,
@@ -33,6 +32,7 @@ from django_pgqueue.jobs.lease import (
     to_epoch_microseconds,
 )
 from django_pgqueue.jobs.progress import Progress, save_progress
+from django_pgqueue.jobs.reclaim import ReclaimGracePeriod
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.maintenance import prune
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
@@ -91,8 +91,8 @@ def big_table(django_db_setup, django_db_blocker):
             batch = claim.claim(
                 worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB
             )
-            claim.extend_leases(batch, using=LARGE_DB)
-            claim.extend_leases(batch, using=LARGE_DB)
+            renew.extend_leases(batch, using=LARGE_DB)
+            renew.extend_leases(batch, using=LARGE_DB)
         with connections[LARGE_DB].cursor() as cursor:
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
     yield
@@ -298,7 +298,7 @@ def test_saving_outcomes_finds_rows_by_primary_key(outcome, count, budget, wait,
 @pytest.mark.parametrize("strict", [False, True], ids=["token", "strict"])
 def test_a_heartbeat_finds_its_rows_by_primary_key(count, budget, strict, buffer_counts):
     batch = get_running_leases(count, strict=strict)
-    plan = get_plan(lambda: claim.extend_leases(batch, using=LARGE_DB))
+    plan = get_plan(lambda: renew.extend_leases(batch, using=LARGE_DB))
     buffer_counts[f"renew {count}"] = plan.buffers
     assert plan.rows == count
     assert plan.buffers <= budget * get_budget_multiplier(), plan
@@ -473,9 +473,11 @@ def test_saving_progress_avoids_sequential_scan(buffer_counts):
 
 
 PROBES = {
-    "any expired": lambda: claim.has_expired_leases(queues=None, excluded_queues=[], held=(), using=LARGE_DB),
-    "reclaim": lambda: claim.reclaim(worker="w", limit=10, using=LARGE_DB),
-    "reclaim of queues": lambda: claim.reclaim(
+    "any expired": lambda: reclaim.has_expired_leases(
+        queues=None, excluded_queues=[], held=(), using=LARGE_DB
+    ),
+    "reclaim": lambda: reclaim.reclaim(worker="w", limit=10, using=LARGE_DB),
+    "reclaim of queues": lambda: reclaim.reclaim(
         worker="w", queues=["rare"], excluded_queues=["x"], limit=10, using=LARGE_DB
     ),
     "expired leases": lambda: ReclaimGracePeriod(using=LARGE_DB).scan_expired_leases(
@@ -575,7 +577,7 @@ def test_heartbeats_do_not_add_index_entries():
         cursor.execute(query)
         before = cursor.fetchone()
         for _ in range(4):
-            assert len(claim.extend_leases(batch, using=LARGE_DB).renewed) == 500
+            assert len(renew.extend_leases(batch, using=LARGE_DB).renewed) == 500
         cursor.execute(query)
         updated, hot = (after - first for after, first in zip(cursor.fetchone(), before, strict=True))
     assert updated == 2000

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, renew
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explain import Plan, explain
 
@@ -33,7 +33,7 @@ def measure_job_wal() -> dict[str, int]:
         "claim": explain(lambda: claim.claim(worker="w", queues=["default"]), using="default")
     }
     held = claim.claim(worker="w", queues=["default"])
-    plans["renew"] = explain(lambda: claim.extend_leases(held, using="default"), using="default")
+    plans["renew"] = explain(lambda: renew.extend_leases(held, using="default"), using="default")
     completions = [outcomes.AttemptOutcome.done(lease) for lease in held]
     plans["end"] = explain(lambda: finish.save_outcomes(completions, using="default"), using="default")
     assert {name: plan.rows for name, plan in plans.items()} == dict.fromkeys(plans, 1)

@@ -83,7 +83,7 @@ def test_job_is_recovered_after_reclaiming_worker_dies(harness: ProcessHarness) 
     code = """
 import threading
 from django.db import transaction
-from django_pgqueue.jobs.claim import reclaim
+from django_pgqueue.jobs.reclaim import reclaim
 with transaction.atomic():
     print(len(reclaim(worker="dies")), flush=True)
     threading.Event().wait(60)

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import psycopg
 import pytest
 
-from django_pgqueue.jobs import claim
+from django_pgqueue.jobs import reclaim
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.sql_markers import ADVANCE, CLAIM, END
 from testproject.lab.target import Target
@@ -225,7 +225,7 @@ def try_reclaim(harness: ProcessHarness, job: int) -> bool:
             " (SELECT id FROM django_pgqueue_job WHERE id = %s FOR UPDATE SKIP LOCKED)",
             [job],
         )
-    return bool(claim.reclaim(worker="another", lease=timedelta(minutes=1)))
+    return bool(reclaim.reclaim(worker="another", lease=timedelta(minutes=1)))
 
 
 # A task's writes

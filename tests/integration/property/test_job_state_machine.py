@@ -28,7 +28,8 @@ from django_pgqueue import consumer, serialization
 from django_pgqueue.constants import FailureKind, JobWriteKind
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
-from django_pgqueue.jobs import outcomes
+from django_pgqueue.jobs import outcomes, renew
+from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease, LeaseKey
 from django_pgqueue.maintenance import expire
@@ -250,7 +251,9 @@ class JobStateMachine(RuleBasedStateMachine):
             and (job.id, job.generation) not in left_alone
         ][:limit]
         keys = [lease.key for lease in held]
-        got = session.do(lambda: jobs_claim.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR))
+        got = session.do(
+            lambda: jobs_reclaim.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR)
+        )
         assert [lease.job_id for lease in got] == expected
         self.check_claims(got, session.name, Job.reclaim)
 
@@ -313,7 +316,7 @@ class JobStateMachine(RuleBasedStateMachine):
             else:
                 lost[key] = verdict
         asked = [fenced(lease, strict) for lease, _ in chosen.values()]
-        reply = self.run_on(number, lambda: jobs_claim.renew(asked))
+        reply = self.run_on(number, lambda: renew.renew(asked))
         assert (reply.renewed, reply.busy, reply.cancel_requested) == tuple(expected.values())
         assert {item.key: str(item.verdict) for item in reply.lost} == lost
 

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from django_pgqueue import group, operations
-from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.jobs import outcomes
+from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.maintenance import promote
 from django_pgqueue.maintenance.expire import JobExpirer
 from django_pgqueue.models import Job
@@ -194,7 +195,7 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         if worker != self.open:
             name = self.stepped_workers[worker].name
             self.stepped_workers[worker].register_leases(
-                self.run_on(worker, lambda: claim.reclaim(worker=name, limit=2, lease=HOUR))
+                self.run_on(worker, lambda: jobs_reclaim.reclaim(worker=name, limit=2, lease=HOUR))
             )
 
     # Maintenance

@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django.db.utils import OperationalError
 
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.jobs import claim, outcomes, reclaim, renew
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.tools import (
@@ -68,7 +68,7 @@ def test_uncommitted_claim_hides_job_from_other_workers():
     with transaction.atomic():
         assert claim_one("A").job_id == job_id
         assert DatabaseThread(lambda: claim.claim(worker="B")).result() == []
-        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
+        assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
     assert DatabaseThread(lambda: claim.claim(worker="B")).result() == []
 
 
@@ -77,11 +77,11 @@ def test_rolled_back_reclaim_records_no_failure():
     claim_one()
     expire(job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        assert claim.reclaim(worker="B")[0].generation == 2
+        assert reclaim.reclaim(worker="B")[0].generation == 2
         raise ZeroDivisionError
     assert not Failure.objects.exists()
     assert row(job_id).generation == 1
-    assert claim.reclaim(worker="C")[0].generation == 2
+    assert reclaim.reclaim(worker="C")[0].generation == 2
 
 
 @pytest.mark.parametrize("interrupt_sql", ["pg_cancel_backend(%s)", "pg_terminate_backend(%s, 10000)"])
@@ -119,7 +119,7 @@ def test_concurrent_reclaims_take_each_expired_job_once():
     job_ids = new_jobs(40)
     claim.claim(worker="A", limit=40)
     expire(*job_ids)
-    batches = run_concurrently(*[lambda: claim.reclaim(worker="B", limit=25) for _ in range(3)])
+    batches = run_concurrently(*[lambda: reclaim.reclaim(worker="B", limit=25) for _ in range(3)])
     keys = [lease.key[:2] for batch in batches for lease in batch]
     assert sorted(keys) == [(job_id, 2) for job_id in job_ids]
     assert Failure.objects.filter(kind="lease_expired", generation=1).count() == 40
@@ -131,9 +131,9 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
     lease = claim_one()
     expire(job_id)
     with transaction.atomic():
-        assert claim.renew([lease]).renewed == {lease.key}
-        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
-    assert claim.reclaim(worker="B") == []
+        assert renew.renew([lease]).renewed == {lease.key}
+        assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
+    assert reclaim.reclaim(worker="B") == []
 
 
 def test_concurrent_workers_mark_each_due_scheduled_job_ready_once():

@@ -7,7 +7,7 @@ from django.db import transaction
 
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject.lab.waiting import until
 from tests.support.tools import (
@@ -49,7 +49,7 @@ def test_worker_cannot_finish_job_that_another_worker_is_reclaiming(save_outcome
     """Worker A's UPDATE waits for B's row lock, re-evaluates its WHERE clause and sees generation 2."""
     expire(lease.job_id)
     with transaction.atomic():
-        (newer,) = claim.reclaim(worker="B")
+        (newer,) = reclaim.reclaim(worker="B")
         late = DatabaseThread(lambda: save_outcome(lease))
         wait_until_blocked(late.pid)
     assert late.result() == Verdict.SUPERSEDED
@@ -65,8 +65,8 @@ def test_reclaim_skips_job_with_uncommitted_completion(lease):
     expire(lease.job_id)
     with transaction.atomic():
         assert consumer.complete(lease, "late, but the only one") == Verdict.ACCEPTED
-        assert DatabaseThread(lambda: claim.reclaim(worker="B")).result() == []
-    assert claim.reclaim(worker="B") == []
+        assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
+    assert reclaim.reclaim(worker="B") == []
     assert claim.claim(worker="B") == []
     job = row(lease.job_id)
     assert (job.state, job.generation, job.result) == ("done", 1, "late, but the only one")
@@ -80,13 +80,13 @@ def test_job_is_reclaimed_after_completion_rolls_back(lease):
         assert consumer.complete(lease) == Verdict.ACCEPTED
         raise ZeroDivisionError
     assert row(lease.job_id).state == "running"
-    assert claim.reclaim(worker="B")[0].generation == 2
+    assert reclaim.reclaim(worker="B")[0].generation == 2
 
 
 def test_worker_can_complete_job_if_competing_claim_rolls_back(lease):
     expire(lease.job_id)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        assert len(claim.reclaim(worker="B")) == 1
+        assert len(reclaim.reclaim(worker="B")) == 1
         late = DatabaseThread(lambda: consumer.complete(lease, "the only result"))
         wait_until_blocked(late.pid)
         raise ZeroDivisionError
@@ -151,7 +151,7 @@ def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
     job_ids = new_jobs(60)
     old = claim.claim(worker="A", limit=60)
     expire(*job_ids)
-    new = claim.reclaim(worker="B", limit=60)
+    new = reclaim.reclaim(worker="B", limit=60)
     verdicts = run_concurrently(
         lambda: [consumer.complete(item, "A") for item in old],
         lambda: [consumer.complete(item, "B") for item in reversed(new)],
@@ -172,7 +172,7 @@ def test_concurrent_completion_and_reclaim_have_one_winner():
     def reclaim_all():
         reclaimed_leases = []
         for _ in range(20):
-            reclaimed_leases += claim.reclaim(worker="B", limit=10)
+            reclaimed_leases += reclaim.reclaim(worker="B", limit=10)
         return reclaimed_leases
 
     verdicts, reclaimed_leases = run_concurrently(

@@ -10,7 +10,7 @@ from django.db.utils import DatabaseError
 
 from django_pgqueue import consumer
 from django_pgqueue.db.errors import get_sqlstate, retry_on_conflict
-from django_pgqueue.jobs import claim, finish, outcomes
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
@@ -118,7 +118,7 @@ def test_batches_in_opposite_orders_do_not_deadlock():
     def renew_and_release(batch):
         def work():
             for _ in range(50):
-                claim.renew(batch)
+                renew.renew(batch)
                 with transaction.atomic():
                     shorten_deadlock_timeout()
                     finish.save_outcomes(
@@ -162,7 +162,7 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
     run_concurrently(
         repeat_recording_errors(claim_and_abandon),
         repeat_recording_errors(claim_and_fail),
-        repeat_recording_errors(lambda number: claim.reclaim(worker="C", limit=20)),
+        repeat_recording_errors(lambda number: reclaim.reclaim(worker="C", limit=20)),
         repeat_recording_errors(lambda number: expire.finalize_exhausted_jobs(limit=50)),
         repeat_recording_errors(operate),
     )

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from django_pgqueue import task
-from django_pgqueue.jobs import claim, enqueue, finish, store
+from django_pgqueue.jobs import enqueue, finish, renew, store
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
@@ -179,7 +179,7 @@ def test_expiry_is_extended_although_the_worker_is_writing_to_the_job(
     leases = [] if write == "claim" else [claim_one()]
     writes = {
         "claim": claim_one,
-        "heartbeat": lambda: claim.renew(leases),
+        "heartbeat": lambda: renew.renew(leases),
         "release": lambda: finish.save_outcomes([AttemptOutcome.released(*leases)], using="default"),
     }
     assert race_with_extension(enqueue_duplicate, writes[write]).existing

@@ -14,7 +14,7 @@ from django.db import IntegrityError, connection, transaction
 from django_pgqueue import consumer, operations, task
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.constants import State
-from django_pgqueue.jobs import bulk, claim
+from django_pgqueue.jobs import bulk, claim, reclaim
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
 from tests.support.tools import DatabaseThread, row, run_concurrently, wait_until_blocked
@@ -99,7 +99,7 @@ def process_jobs_randomly() -> None:
 def run_maintenance() -> None:
     promote.promote_due_jobs()
     expire.finalize_exhausted_jobs()
-    for lease in claim.reclaim(worker="B"):
+    for lease in reclaim.reclaim(worker="B"):
         consumer.complete(lease)
 
 

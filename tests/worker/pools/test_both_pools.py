@@ -151,7 +151,7 @@ def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, st
 
 
 def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: StartWorker) -> None:
-    from django_pgqueue.jobs import claim
+    from django_pgqueue.jobs import reclaim
 
     job = enqueue(harness, "check_until_stopped")
     start("--lease", "1.5")
@@ -159,7 +159,7 @@ def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: S
 
     def try_reclaim() -> bool:  # Fails if the heartbeat renews the lease first.
         harness.sql("UPDATE django_pgqueue_job SET lease_until = now() - interval '1 s' WHERE id = %s", job)
-        return bool(claim.reclaim(worker="another"))
+        return bool(reclaim.reclaim(worker="another"))
 
     harness.wait(try_reclaim, "another worker reclaims the job")
     harness.wait(

@@ -1,0 +1,157 @@
+"""Renew leases, so that a slow job stays with its worker. `worker.heartbeat` calls this module.
+
+A renewal is fenced like every other write: it matches only the generation that the worker has claimed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.db import DatabaseError, connections, transaction
+
+from ..constants import JobWriteKind, Verdict
+from ..db.errors import process_batch_isolating_errors
+from ..db.routing import get_queue_database
+from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
+from ..models import Job
+from .lease import (
+    Lease,
+    LeaseKey,
+    build_lease_sql_params,
+)
+from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Renewal:
+    """The result of `renew()`. Leases are identified by `Lease.key`.
+
+    Attributes:
+        renewed: The leases that were extended.
+        cancel_requested: The renewed leases whose jobs have a cancellation request.
+        busy: Leases that are still owned, but were not extended because the job's row is locked.
+        lost: The renewals that were rejected because the lease is no longer valid.
+        errors: The database error for each lease whose row could not be updated. Its ownership is unknown.
+    """
+
+    renewed: frozenset[LeaseKey] = frozenset()
+    cancel_requested: frozenset[LeaseKey] = frozenset()
+    busy: frozenset[LeaseKey] = frozenset()
+    lost: tuple[RejectedWrite, ...] = ()
+    errors: Mapping[LeaseKey, DatabaseError] = field(default_factory=dict)
+
+
+def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
+    """Extend each lease by its duration, counted from now, without waiting for locked rows.
+
+    A lease is renewed only if it still owns its job. With strict fencing, it must also be unexpired. Each
+    lost lease is recorded as a `Rejection`.
+
+    Args:
+        leases: The leases to renew.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A `Renewal` that lists the renewed, busy and lost leases.
+
+    Raises:
+        DatabaseError: If the database is unavailable, or the update fails inside the caller's transaction.
+    """
+    using = get_queue_database(using)
+    renewal = extend_leases(leases, using=using)
+    record_rejections(renewal.lost, using=using)
+    return renewal
+
+
+def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
+    """Extend leases in the database, and return which were renewed, locked or lost.
+
+    Unlike `renew()`, this saves no `Rejection` rows for the lost leases. The caller decides which to save.
+    """
+    ordered = sorted(leases, key=lambda lease: lease.job_id)
+    if not ordered:
+        return Renewal()
+    rows: list[Any] = []
+    errors: dict[LeaseKey, DatabaseError] = {}
+
+    def extend_lease_batch(batch: Sequence[Lease]) -> None:
+        rows.extend(_execute_lease_renewal(batch, using))
+
+    if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
+        extend_lease_batch(ordered)
+    else:
+        process_batch_isolating_errors(
+            extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
+        )
+    renewed = frozenset((row[0], row[1], row[2]) for row in rows)
+    missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
+    rejections = _ignore_lease_expiry_of_locked_jobs(
+        diagnose_failed_job_updates(missing, JobWriteKind.RENEW, using=using), using
+    )
+    return Renewal(
+        renewed=renewed,
+        cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
+        busy=frozenset(
+            lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None
+        ),
+        lost=tuple(rejection for rejection in rejections if rejection),
+        errors=errors,
+    )
+
+
+# Locks the jobs of the claims that are still current, in ID order, and skips locked rows.
+# Index: pgqueue_job_running or the primary key.
+LOCK_OWNED_JOBS = f"""held AS MATERIALIZED (
+        SELECT j.id FROM django_pgqueue_job AS j
+        JOIN {unnest_sql(*CLAIM_ARRAYS, "%(stricts)s::bool[]")} AS w (id, generation, claimed, strict)
+            ON w.id = j.id AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
+        WHERE j.id = ANY (%(ids)s::bigint[]) AND j.state = 'running'
+          AND (NOT w.strict OR j.lease_until > clock_timestamp())
+        ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
+    )"""
+
+# Extends the given leases. It never waits for a row lock, because the job's own fenced transaction may hold
+# it. This is a HOT update, because no index contains lease_until.
+RENEW = f"""
+    WITH {LOCK_OWNED_JOBS}
+    UPDATE django_pgqueue_job AS j SET lease_until = clock_timestamp() + w.lease
+    FROM {unnest_sql(*CLAIM_ARRAYS, "%(leases)s::interval[]")} AS w (id, generation, claimed, lease)
+    WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.state = 'running' AND w.id = j.id
+      AND w.generation = j.generation AND j.last_attempted_at = {claimed_at_sql("w")}
+    RETURNING w.id, w.generation, w.claimed, j.cancel_requested_at IS NOT NULL
+"""
+
+
+def _execute_lease_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
+    params = {
+        **build_lease_sql_params(leases),
+        "leases": [lease.duration for lease in leases],
+        "stricts": [lease.is_strict for lease in leases],
+    }
+    return fetch_all(RENEW, params, using)
+
+
+def _ignore_lease_expiry_of_locked_jobs(
+    rejections: list[RejectedWrite | None], using: str
+) -> list[RejectedWrite | None]:
+    """Discard the "lease expired" entries in `rejections` for jobs whose rows are currently locked.
+
+    The lock may belong to the task's own transaction, which renews the lease before it commits. Return the
+    list with None in place of each discarded entry.
+    """
+    expired = [
+        rejection.job_id for rejection in rejections if rejection and rejection.verdict == Verdict.EXPIRED
+    ]
+    if not expired:
+        return rejections
+    with transaction.atomic(using=using):
+        jobs = Job.objects.using(using).expired().filter(pk__in=expired).order_by("pk")
+        unlocked_ids = set(jobs.select_for_update(skip_locked=True, no_key=True).values_list("pk", flat=True))
+    return [
+        None
+        if rejection and rejection.verdict == Verdict.EXPIRED and rejection.job_id not in unlocked_ids
+        else rejection
+        for rejection in rejections
+    ]
