@@ -25,21 +25,20 @@ from ..db.errors import retry_on_conflict
 from ..db.session_state import SessionLost
 from ..exceptions import JobCancelled, LeaseLost
 from ..serialization import decode_headers, decode_result, encode_result, from_tagged_json
+from .async_transaction import SyncOrAsyncTransaction, run_sync_with_cancellation
 from .claimed_job import ClaimedJob
 from .fence import (
     Completion,
-    SyncOrAsyncTransaction,
     atomic_if_job_owned,
     atomic_with_job_completion,
     fenced_atomic,
     record_rejected_write,
     require_autocommit,
     require_no_transaction,
-    retry_while_database_unavailable,
-    run_sync_with_cancellation,
 )
 from .lease import LeaseKey
 from .progress import validate_progress
+from .reconnect import retry_while_database_unavailable
 from .store import get_job_store
 
 P = ParamSpec("P")

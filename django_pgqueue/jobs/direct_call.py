@@ -18,9 +18,10 @@ from ..compat import TaskResultStatus
 from ..constants import FencingMode
 from ..serialization import encode_headers
 from ..tasks.base import PgTask
+from .async_transaction import SyncOrAsyncTransaction
 from .claimed_job import ClaimedJob
 from .context import JobContext
-from .fence import Completion, SyncOrAsyncTransaction
+from .fence import Completion
 from .lease import Lease, to_epoch_microseconds
 from .results import get_database_for_new_jobs, make_task_result
 

@@ -1,68 +1,50 @@
 """Transactions inside a task that commit only if the worker still owns the job ("fenced" transactions).
 
 `fenced_atomic()` runs the transaction, `atomic_with_job_completion()` also marks the job as done, and
-`SyncOrAsyncTransaction` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
+`jobs.async_transaction` adapts both for `async with`. Their SQL is in `jobs.store`. If a task returns or raises
 without completing its job, the worker saves the outcome with the fenced `UPDATE` in `jobs.finish`.
 
 A task's writes in these blocks commit only if its worker still owns the job. Writes to other databases raise
-an error, because the fence cannot protect them.
+an error, because the fence cannot protect them (`jobs.cross_database`).
 """
 
 from __future__ import annotations
 
-import re
 import threading
 import time
-from asyncio import CancelledError, ensure_future, shield
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
-from datetime import datetime, timedelta
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.transaction import TransactionManagementError
-from django.utils.asyncio import async_unsafe
-from psycopg.pq import TransactionStatus
-from psycopg.sql import Composable
 
 from ..constants import RETRIED_AS_NEW_JOB, EventKind, FailureKind, FencingMode, JobWriteKind, State, Verdict
 from ..db.connections import (
-    force_close_connection,
     get_atomic_blocks,
-    get_backend_pid,
     in_application_transaction,
     replace_lost_connection,
-    use_execute_wrapper,
 )
 from ..db.errors import (
-    first_line_of_error,
-    get_sqlstate,
     is_database_unavailable,
     is_transaction_conflict,
     retry_on_conflict,
 )
 from ..db.session_state import SessionLost
-from ..db.sessions import terminate_stale_db_session
-from ..exceptions import CrossDatabaseWrite, JobCancelled, LeaseLost, Snooze
-from ..log import log_extra, logger
+from ..exceptions import JobCancelled, LeaseLost
 from ..models import Event
 from ..serialization import FormattedException, encode_result, format_exception_as_text
 from .claimed_job import ClaimedJob, CommittedResult, Phase
+from .cross_database import forbid_cross_database_writes
 from .lease import Lease, LeaseKey, seconds_since_boot
 from .outcomes import AttemptOutcome
 from .progress import PROGRESS_INTERVAL_SECONDS, save_progress
+from .reconnect import RECONNECT_INTERVAL_SECONDS, is_in_transaction, retry_while_database_unavailable
 from .rejections import diagnose_failed_job_updates
-from .rollback_guard import RollbackGuard, raise_if_another_coroutine_is_in_block
 from .store import get_job_store, get_transaction_id, renew_lease_of_locked_job
-
-T = TypeVar("T")
-
-RECONNECT_INTERVAL_SECONDS = 0.5
 
 
 @contextmanager
@@ -153,7 +135,7 @@ def _save_progress_before_lock(claimed_job: ClaimedJob, *, is_last_block: bool) 
     once a second.
     """
     progress, using = claimed_job.unsaved_progress, claimed_job.using
-    if progress is None or claimed_job.store is not None or _is_in_transaction(connections[using]):
+    if progress is None or claimed_job.store is not None or is_in_transaction(connections[using]):
         return
     if is_last_block or time.monotonic() - claimed_job.progress_saved_at >= PROGRESS_INTERVAL_SECONDS:
         try:
@@ -512,249 +494,3 @@ class FencedTransaction:
         if expires - now < duration / 2:
             renew_lease_of_locked_job(self._claimed_job.lease, using=self._claimed_job.using)
             self._renewed_at = now
-
-
-class SyncOrAsyncTransaction(Generic[T]):
-    """A single-use transaction context manager that supports both `with` and `async with`.
-
-    With `async with`, the database calls run on a thread. If the coroutine is cancelled, it first waits for
-    the current call to end, so that it always knows whether the transaction is open, committed or rolled
-    back. After a rollback, `jobs.rollback_guard` refuses the queries of the coroutines that the block has started.
-    """
-
-    def __init__(self, factory: Callable[[], AbstractContextManager[T]], *, using: str) -> None:
-        self._manager = factory()
-        self._using = using
-        self._is_open = False
-
-    @async_unsafe(
-        "In an async task, enter context.fence() and context.complete() with `async with`, not `with`."
-    )
-    def __enter__(self) -> T:
-        raise_if_another_coroutine_is_in_block(connections[self._using])
-        entered = self._manager.__enter__()
-        self._is_open = True
-        return entered
-
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool | None:
-        self._is_open = False
-        return self._manager.__exit__(exc_type, error, traceback)
-
-    async def __aenter__(self) -> T:
-        guard = RollbackGuard(self._using)
-        self._manager = guard.watch_transaction(self._manager)
-        try:
-            entered = await run_sync_with_cancellation(self.__enter__)
-        except CancelledError as error:
-            await self._roll_back_after_cancel(error)
-            raise
-        self._tracking = ExitStack()
-        self._tracking.enter_context(guard.track_new_coroutines())
-        return entered
-
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool | None:
-        self._tracking.close()
-        try:
-            return await sync_to_async(self.__exit__, thread_sensitive=True)(exc_type, error, traceback)
-        except CancelledError as cancelled:
-            await self._roll_back_after_cancel(cancelled)
-            raise
-
-    async def _roll_back_after_cancel(self, error: CancelledError) -> None:
-        """Roll back the transaction, if it is still open, after the asyncio task was cancelled.
-
-        The rollback runs on the transaction's thread. A second cancellation does not interrupt the rollback.
-        """
-        await shield(ensure_future(sync_to_async(self._roll_back, thread_sensitive=True)(error)))
-
-    def _roll_back(self, error: CancelledError) -> None:
-        if self._is_open:
-            with suppress(Exception, CancelledError):  # The connection may be closed.
-                self.__exit__(CancelledError, error, error.__traceback__)
-
-
-# The event loop sets this event when the awaiting coroutine is cancelled. The job's synchronous thread reads it.
-_caller_cancelled: ContextVar[threading.Event | None] = ContextVar("django_pgqueue_cancelled", default=None)
-
-
-async def run_sync_with_cancellation(func: Callable[..., T], *args: Any) -> T:
-    """Call the synchronous function `func` from async code, on the job's thread.
-
-    If the awaiting coroutine is cancelled while `func` is waiting for an unavailable database, `func` stops
-    waiting.
-    """
-    cancelled = threading.Event()
-
-    def call_sync_function() -> T:
-        token = _caller_cancelled.set(cancelled)
-        try:
-            return func(*args)
-        finally:
-            _caller_cancelled.reset(token)
-
-    try:
-        return await sync_to_async(call_sync_function, thread_sensitive=True)()
-    except CancelledError:
-        cancelled.set()
-        raise
-
-
-WAIT_LOG_INTERVAL_SECONDS = 60.0
-
-
-def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
-    """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
-
-    The operation must be safe to repeat. Retries happen only in a real worker, and only if no transaction is
-    open. If the job has changed its session, reconnecting raises SessionLost instead.
-    """
-    connection = connections[claimed_job.using]
-    if claimed_job.connections is None or _is_in_transaction(connection):
-        return operation()
-    lost_pid: int | None = None
-    is_retry = False
-    log_at = 0.0
-    while True:
-        pid = None
-        try:
-            connection.ensure_connection()
-            with connection.wrap_database_errors:
-                if lost_pid is not None:
-                    # If only the reply was lost, the previous server process still holds the lock on the job's row.
-                    terminate_stale_db_session(connection, lost_pid)
-                    lost_pid = None
-                pid = get_backend_pid(claimed_job.using)
-            return operation()
-        except (DatabaseError, InterfaceError) as error:
-            if isinstance(error, SessionLost) or not is_database_unavailable(error) or claimed_job.has_ended:
-                raise
-            if pid is not None and get_sqlstate(error) is None:  # The server did not reply.
-                lost_pid = pid
-            # Close a read-only connection too, because a new connection may reach the new primary.
-            lost_pid = force_close_connection(connection) or lost_pid
-            if not is_retry:  # The database may be back already, so the first retry is immediate.
-                is_retry = True
-                continue
-            if time.monotonic() >= log_at:
-                log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
-                logger.warning(
-                    "Job %s (%s) is waiting for the database: %s",
-                    claimed_job.lease.job_id,
-                    claimed_job.lease.task,
-                    first_line_of_error(error),
-                    extra=log_extra("job_waiting_for_database", claimed_job.lease),
-                )
-            _wait_before_retry(claimed_job, error)
-
-
-def _is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    raw: Any = connection.connection
-    if connection.in_atomic_block or raw is None:
-        return connection.in_atomic_block
-    # Django does not know about a transaction that was started with a raw BEGIN.
-    return not connection.autocommit or (
-        not raw.closed and raw.pgconn.transaction_status != TransactionStatus.IDLE
-    )
-
-
-def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
-    """Sleep before reconnecting to the database, and raise an exception if the job should stop instead.
-
-    The job stops waiting if, for example, it is cancelled or times out. A job that must not run again cannot be
-    snoozed at shutdown, so it waits until the shutdown timeout.
-    """
-    stopping = threading.Event() if claimed_job.must_not_run_again else claimed_job.stopping
-    stopping.wait(RECONNECT_INTERVAL_SECONDS)
-    cancelled = _caller_cancelled.get()
-    if claimed_job.has_ended or (cancelled is not None and cancelled.is_set()):
-        raise error
-    if claimed_job.is_cancel_requested:
-        raise JobCancelled(claimed_job.lease.job_id) from error
-    # Not `is_lease_possibly_lost`: a lease that expires during an outage still belongs to this worker
-    # until it is reclaimed.
-    if claimed_job.validity.is_lost:
-        raise _make_lease_lost_error(claimed_job.lease) from error
-    if claimed_job.is_overdue and claimed_job.options.soft_timeout_error is None:
-        raise claimed_job.build_timeout_error() from error
-    if stopping.is_set():
-        raise Snooze(timedelta(0)) from error
-
-
-_CROSS_DATABASE_HINT = (
-    "Keep these tables in the queue's database, or write to them outside the transaction and use "
-    "context.idempotency_key to detect repeats."
-)
-
-
-def forbid_cross_database_writes(using: str) -> AbstractContextManager[None]:
-    """Return a context manager that raises CrossDatabaseWrite for writes or row locks outside database
-    `using`.
-    """
-    other_aliases = [alias for alias in connections if alias != using]
-    return _reject_writes_to_databases(other_aliases, using) if other_aliases else nullcontext()
-
-
-@contextmanager
-def _reject_writes_to_databases(other_aliases: list[str], using: str) -> Iterator[None]:
-    def execute_if_read_only(
-        execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: dict[str, Any]
-    ) -> Any:
-        connection = context["connection"]
-        if not is_read_only_sql(_get_sql_text(statement, connection.connection)):
-            raise CrossDatabaseWrite(
-                f"The job's transaction writes to the database {connection.alias!r}, but the queue is in {using!r}, "
-                f"so the write could not be rolled back if the lease is lost. {_CROSS_DATABASE_HINT}"
-            )
-        return execute(statement, params, many, context)
-
-    with ExitStack() as stack:
-        for alias in other_aliases:
-            stack.enter_context(use_execute_wrapper(connections[alias], execute_if_read_only))
-        try:
-            yield
-        except TransactionManagementError as error:
-            if "select_for_update" not in str(error):
-                raise
-            # Django's "outside of a transaction" message would mislead: there is one, but only on the queue's
-            # database.
-            raise CrossDatabaseWrite(
-                f"Cannot use select_for_update() on another database, because the job's transaction covers only "
-                f"the queue's database, {using!r}. {_CROSS_DATABASE_HINT}"
-            ) from error
-
-
-def _get_sql_text(statement: Any, raw: Any) -> str:
-    if isinstance(statement, bytes):
-        return statement.decode(errors="replace")
-    return statement.as_string(raw) if isinstance(statement, Composable) else str(statement)
-
-
-# Matches literals, quoted identifiers and comments. An unterminated quote is left in place and counts as a
-# write.
-_QUOTED = re.compile(
-    r"""'(?:[^']|'')*'|"(?:[^"]|"")*"|`[^`]*`|(\$\w*\$).*?\1|--[^\n]*|/\*.*?\*/""",
-    re.S,
-)
-# SET is allowed, because `connection_created` receivers use it when a read in the block opens a new
-# connection.
-_READ = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|SHOW|EXPLAIN|BEGIN|SET)\b", re.I)
-# Matches anywhere, to cover CTEs, multiple statements, FOR UPDATE, SELECT ... INTO and EXPLAIN ANALYZE.
-_WRITE = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|INTO|CREATE|EXECUTE)\b|;\s*[^\s;]|['\"`]", re.I)
-
-
-def is_read_only_sql(statement: str) -> bool:
-    """Return whether an SQL statement is read-only according to its keywords. Writes in functions are not
-    detected.
-    """
-    unquoted = _QUOTED.sub(" ", statement)
-    return bool(_READ.match(unquoted)) and not _WRITE.search(unquoted)

@@ -9,7 +9,7 @@ from psycopg import sql
 from django_pgqueue import task
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.fence import is_read_only_sql
+from django_pgqueue.jobs.cross_database import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order

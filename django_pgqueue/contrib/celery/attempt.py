@@ -38,13 +38,9 @@ from ...db.session_state import SessionLost
 from ...db.sql import OWN_STATEMENT
 from ...exceptions import JobCancelled, JobTimeout, LeaseLost, Snooze
 from ...jobs.context import JobContext
+from ...jobs.cross_database import forbid_cross_database_writes
 from ...jobs.enqueue import EnqueueRequest, enqueue
-from ...jobs.fence import (
-    Completion,
-    atomic_with_job_completion,
-    forbid_cross_database_writes,
-    raise_if_ended_by_shutdown,
-)
+from ...jobs.fence import Completion, atomic_with_job_completion, raise_if_ended_by_shutdown
 from ...jobs.store import refuse_retries, replace_headers
 from ...log import log_extra, logger
 from ...models import Job

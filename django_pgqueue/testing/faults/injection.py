@@ -23,9 +23,11 @@ from psycopg.sql import Composable
 from ... import conf
 from ...compat import Task
 from ...db.connections import use_execute_wrapper
+from ...jobs.async_transaction import SyncOrAsyncTransaction
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
-from ...jobs.fence import SyncOrAsyncTransaction, atomic_with_job_completion, fenced_atomic, is_read_only_sql
+from ...jobs.cross_database import is_read_only_sql
+from ...jobs.fence import atomic_with_job_completion, fenced_atomic
 from ..worker import InlineWorker
 
 _TRANSACTION_SAVEPOINT = "pgqueue_block"  # Must match the savepoint name in `testing.transactions`.

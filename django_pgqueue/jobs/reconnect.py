@@ -1,0 +1,117 @@
+"""Wait for an unavailable database before a fenced transaction or a `once()` lookup, instead of failing the attempt.
+
+This code runs on the job's thread.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from django.db import DatabaseError, InterfaceError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.pq import TransactionStatus
+
+from ..db.connections import (
+    force_close_connection,
+    get_backend_pid,
+)
+from ..db.errors import (
+    first_line_of_error,
+    get_sqlstate,
+    is_database_unavailable,
+)
+from ..db.session_state import SessionLost
+from ..db.sessions import terminate_stale_db_session
+from ..exceptions import JobCancelled, LeaseLost, Snooze
+from ..log import log_extra, logger
+from .async_transaction import CALLER_CANCELLED
+from .claimed_job import ClaimedJob
+
+T = TypeVar("T")
+
+RECONNECT_INTERVAL_SECONDS = 0.5
+
+
+WAIT_LOG_INTERVAL_SECONDS = 60.0
+
+
+def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callable[[], T]) -> T:
+    """Call `operation`, reconnecting and retrying while the database is unreachable or read-only.
+
+    The operation must be safe to repeat. Retries happen only in a real worker, and only if no transaction is
+    open. If the job has changed its session, reconnecting raises SessionLost instead.
+    """
+    connection = connections[claimed_job.using]
+    if claimed_job.connections is None or is_in_transaction(connection):
+        return operation()
+    lost_pid: int | None = None
+    is_retry = False
+    log_at = 0.0
+    while True:
+        pid = None
+        try:
+            connection.ensure_connection()
+            with connection.wrap_database_errors:
+                if lost_pid is not None:
+                    # If only the reply was lost, the previous server process still holds the lock on the job's row.
+                    terminate_stale_db_session(connection, lost_pid)
+                    lost_pid = None
+                pid = get_backend_pid(claimed_job.using)
+            return operation()
+        except (DatabaseError, InterfaceError) as error:
+            if isinstance(error, SessionLost) or not is_database_unavailable(error) or claimed_job.has_ended:
+                raise
+            if pid is not None and get_sqlstate(error) is None:  # The server did not reply.
+                lost_pid = pid
+            # Close a read-only connection too, because a new connection may reach the new primary.
+            lost_pid = force_close_connection(connection) or lost_pid
+            if not is_retry:  # The database may be back already, so the first retry is immediate.
+                is_retry = True
+                continue
+            if time.monotonic() >= log_at:
+                log_at = time.monotonic() + WAIT_LOG_INTERVAL_SECONDS
+                logger.warning(
+                    "Job %s (%s) is waiting for the database: %s",
+                    claimed_job.lease.job_id,
+                    claimed_job.lease.task,
+                    first_line_of_error(error),
+                    extra=log_extra("job_waiting_for_database", claimed_job.lease),
+                )
+            _wait_before_retry(claimed_job, error)
+
+
+def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    raw: Any = connection.connection
+    if connection.in_atomic_block or raw is None:
+        return connection.in_atomic_block
+    # Django does not know about a transaction that was started with a raw BEGIN.
+    return not connection.autocommit or (
+        not raw.closed and raw.pgconn.transaction_status != TransactionStatus.IDLE
+    )
+
+
+def _wait_before_retry(claimed_job: ClaimedJob, error: Exception) -> None:
+    """Sleep before reconnecting to the database, and raise an exception if the job should stop instead.
+
+    The job stops waiting if, for example, it is cancelled or times out. A job that must not run again cannot be
+    snoozed at shutdown, so it waits until the shutdown timeout.
+    """
+    stopping = threading.Event() if claimed_job.must_not_run_again else claimed_job.stopping
+    stopping.wait(RECONNECT_INTERVAL_SECONDS)
+    cancelled = CALLER_CANCELLED.get()
+    if claimed_job.has_ended or (cancelled is not None and cancelled.is_set()):
+        raise error
+    if claimed_job.is_cancel_requested:
+        raise JobCancelled(claimed_job.lease.job_id) from error
+    # Not `is_lease_possibly_lost`: a lease that expires during an outage still belongs to this worker
+    # until it is reclaimed.
+    if claimed_job.validity.is_lost:
+        raise LeaseLost(claimed_job.lease.job_id, claimed_job.lease.generation) from error
+    if claimed_job.is_overdue and claimed_job.options.soft_timeout_error is None:
+        raise claimed_job.build_timeout_error() from error
+    if stopping.is_set():
+        raise Snooze(timedelta(0)) from error
