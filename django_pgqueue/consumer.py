@@ -24,7 +24,8 @@ from .jobs.renew import Renewal, renew
 from .policies.limits import get_rate_limit_keys
 from .policies.queues import claim_within_limits, load_queue_settings
 from .policies.workflows import unblock_or_cancel_dependents_on_commit
-from .serialization import encode_result, format_exception_as_text
+from .serialization import encode_result
+from .tracebacks import format_exception_as_text
 
 __all__ = ["Lease", "Renewal", "Verdict", "claim", "complete", "fail", "reclaim", "release", "renew"]
 

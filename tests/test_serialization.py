@@ -25,16 +25,14 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.models import Failure
 from django_pgqueue.serialization import (
     MAX_DEPTH,
-    MAX_MESSAGE_CHARS,
-    MAX_TRACEBACK_CHARS,
     decode_payload,
     encode_payload,
     encode_result,
-    format_exception_as_text,
     get_payload_arguments,
     normalize_arguments,
     sanitize_text,
 )
+from django_pgqueue.tracebacks import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, format_exception_as_text
 from tests.support.tools import claim_one, new_job, row
 
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default

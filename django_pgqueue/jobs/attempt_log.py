@@ -18,7 +18,8 @@ from weakref import WeakSet
 
 from ..compat import TASKS_PACKAGE
 from ..log import CURRENT_JOB
-from ..serialization import UNRENDERABLE, sanitize_text
+from ..serialization import sanitize_text
+from ..tracebacks import UNRENDERABLE
 
 MAX_LOG_LINES = 100
 MAX_LOG_BYTES = 16 * 1024

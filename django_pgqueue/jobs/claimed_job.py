@@ -23,7 +23,7 @@ from ..constants import FailureKind, FencingMode
 from ..db.sessions import ConnectionTracker
 from ..exceptions import JobTimeout
 from ..retry import RetryPolicy
-from ..serialization import FormattedException
+from ..tracebacks import FormattedException
 from .attempt_log import AttemptLog
 from .lease import Lease, seconds_since_boot
 from .outcomes import AttemptOutcome

@@ -36,7 +36,8 @@ from ..db.errors import (
 from ..db.session_state import SessionLost
 from ..exceptions import JobCancelled, LeaseLost
 from ..models import Event
-from ..serialization import FormattedException, encode_result, format_exception_as_text
+from ..serialization import encode_result
+from ..tracebacks import FormattedException, format_exception_as_text
 from .claimed_job import ClaimedJob, CommittedResult, Phase
 from .cross_database import forbid_cross_database_writes
 from .lease import Lease, LeaseKey, seconds_since_boot

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ..constants import RETRY_DELAY, WAITING_STATES, EventKind, FailureKind, JobWriteKind, State, Verdict
 from ..exceptions import JobInterrupted
-from ..serialization import FormattedException, format_exception_as_text
+from ..tracebacks import FormattedException, format_exception_as_text
 from .lease import Lease
 from .progress import Progress
 

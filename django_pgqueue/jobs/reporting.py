@@ -26,9 +26,10 @@ from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
 from ..models.failure import OLDEST_FIRST
-from ..serialization import decode_result, get_loggable_exception
+from ..serialization import decode_result
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
 from ..tasks.registry import find_imported_task
+from ..tracebacks import get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from .results import JobError, get_signal_sender, task_result_from_job, task_result_from_lease

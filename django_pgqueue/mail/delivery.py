@@ -21,7 +21,8 @@ from django.core.mail.backends import smtp
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
 from ..exceptions import INTERRUPTIONS, DoNotRetry
 from ..log import CURRENT_JOB, log_extra, logger
-from ..serialization import UNRENDERABLE, get_class_path
+from ..serialization import get_class_path
+from ..tracebacks import UNRENDERABLE
 from .messages import STANDARD_BACKENDS, decode_message
 
 # Django's default is to wait forever, and a job's timeout cannot interrupt a thread that waits on a socket.

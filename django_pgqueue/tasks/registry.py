@@ -22,7 +22,7 @@ from ..conf import get_project_module_names, get_task_modules
 from ..db.errors import first_line_of_error
 from ..exceptions import INTERRUPTIONS
 from ..log import log_extra, logger
-from ..serialization import get_raw_exception_attribute
+from ..tracebacks import get_raw_exception_attribute
 
 _ALIASES: dict[str, str] = {}
 

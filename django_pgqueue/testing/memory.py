@@ -43,7 +43,7 @@ from ..operations.base import (
     build_job_changed_result,
     build_wrong_job_state_result,
 )
-from ..serialization import FormattedException
+from ..tracebacks import FormattedException
 from ..worker.executor import JobExecutor
 from .transactions import ignore_existing_constraint_violations
 from .worker import log_outcome_and_send_signals, run_claimed_job

@@ -20,7 +20,8 @@ from ..db.routing import get_queue_database
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.lease import seconds_since_boot
 from ..jobs.outcomes import OutcomeSaveResult
-from ..serialization import decode_result, format_exception_as_text, get_payload_arguments, load_json_lenient
+from ..serialization import decode_result, get_payload_arguments, load_json_lenient
+from ..tracebacks import format_exception_as_text
 from .clock import (
     DueJob,
     DueJobSelector,

@@ -37,7 +37,7 @@ from ..db.driver import RawConnection, is_idle_connection_lost, ping
 from ..db.hosts import prefer_last_primary
 from ..db.session_state import Session, SessionLost, get_session, has_tenants
 from ..db.sessions import CURRENT_TRACKER, STALE_PID_KEY, ConnectionTracker
-from ..serialization import get_exception_group_members, get_raw_exception_attribute
+from ..tracebacks import get_exception_group_members, get_raw_exception_attribute
 
 IDLE_TIMEOUT_SECONDS = 60.0
 # A failover or a firewall can drop a connection without closing its socket. Only a round trip detects that.

@@ -33,7 +33,7 @@ from ..jobs.lease import Lease
 from ..jobs.outcomes import AT_MOST_ONCE_ADVICE, AttemptOutcome
 from ..log import log_extra, logger
 from ..retry import get_next_retry_delay
-from ..serialization import format_exception_as_text, get_loggable_exception, get_raw_exception_attribute
+from ..tracebacks import format_exception_as_text, get_loggable_exception, get_raw_exception_attribute
 from .loader import NoMatchingTask, postpone_job_without_matching_task
 
 # A job that cannot open a connection is postponed by a delay in this range, without using an attempt.

@@ -22,7 +22,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.monitoring.history import MAX_SHOWN_RELATED_JOBS
 from django_pgqueue.monitoring.status import fetch_failure_groups, queue_status
-from django_pgqueue.serialization import FormattedException
+from django_pgqueue.tracebacks import FormattedException
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, new_job, new_jobs
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import consumer, serialization
+from django_pgqueue import consumer, tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, finish, outcomes
@@ -138,7 +138,7 @@ def test_job_that_finishes_despite_cancel_request_is_not_marked_cancelled(outcom
 
 def test_cancellation_of_running_job_is_recorded_in_its_failure_history(lease):
     transitions.cancel(lease.job_id)
-    error = serialization.format_exception_as_text(ValueError("told to stop"))
+    error = tracebacks.format_exception_as_text(ValueError("told to stop"))
     (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
     assert Failure.objects.get().kind == "cancelled"

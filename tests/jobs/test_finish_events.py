@@ -7,7 +7,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer, serialization
+from django_pgqueue import consumer, tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
@@ -19,7 +19,7 @@ from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 pytestmark = pytest.mark.django_db(transaction=True)
 
 HOUR = timedelta(hours=1)
-ERROR = serialization.format_exception_as_text(ValueError("boom"))
+ERROR = tracebacks.format_exception_as_text(ValueError("boom"))
 
 
 def events() -> list[tuple[int, int, str, str, str]]:

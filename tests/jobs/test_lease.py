@@ -19,7 +19,7 @@ from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.models import Job
-from django_pgqueue.serialization import format_exception_as_text
+from django_pgqueue.tracebacks import format_exception_as_text
 from django_pgqueue.worker.pools import ipc
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 

@@ -27,7 +27,7 @@ from django_pgqueue.monitoring.stats import (
     StatsPruner,
     get_histogram_bucket_index,
 )
-from django_pgqueue.serialization import FormattedException
+from django_pgqueue.tracebacks import FormattedException
 from tests.support.tools import claim_one, new_job
 from tests.worker.factories import make_lease_for_queue
 

@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.jobs.finish import save_failures_and_events
-from django_pgqueue.serialization import format_exception_as_text
+from django_pgqueue.tracebacks import format_exception_as_text
 from tests.integration.plans.explain import explain
 from tests.support.tools import new_job
 

@@ -21,7 +21,7 @@ from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.maintenance import expire, promote, prune
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies import limits, queues, schedules, workflows
-from django_pgqueue.serialization import FormattedException
+from django_pgqueue.tracebacks import FormattedException
 from django_pgqueue.worker.batch import HAS_DUE_JOBS_SQL
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL

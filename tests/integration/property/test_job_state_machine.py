@@ -24,7 +24,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from django_pgqueue import consumer, serialization
+from django_pgqueue import consumer, tracebacks
 from django_pgqueue.constants import FailureKind, JobWriteKind
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
@@ -464,7 +464,7 @@ def fenced(lease: Lease, strict: bool) -> Lease:
 
 
 def build_outcome(lease: Lease, how: str) -> outcomes.AttemptOutcome:
-    text = serialization.format_exception_as_text(ValueError("boom"))
+    text = tracebacks.format_exception_as_text(ValueError("boom"))
     match how:
         case "complete":
             return outcomes.AttemptOutcome.done(lease, f'{{"by": {lease.generation}}}')

@@ -15,7 +15,7 @@ from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.serialization import format_exception_as_text
+from django_pgqueue.tracebacks import format_exception_as_text
 from testproject.shop.models import Order
 from tests.support.tools import WAIT_TIMEOUT, new_jobs, run_concurrently
 

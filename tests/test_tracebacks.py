@@ -13,7 +13,7 @@ from django.core.management import call_command
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
-from django_pgqueue.serialization import format_exception_as_text
+from django_pgqueue.tracebacks import format_exception_as_text
 from tests.jobs.test_reporting_logs import fail
 
 
