@@ -16,6 +16,7 @@ from django.db import transaction
 from .constants import ALL_QUEUES, LEASE, State, Verdict
 from .db.notify import notify_workers_after_commit
 from .db.routing import get_queue_database
+from .jobs.claim import ClaimSize, JobSelection
 from .jobs.finish import check_which_outcomes_were_saved, save_outcomes
 from .jobs.lease import Lease, LeaseKey
 from .jobs.outcomes import AttemptOutcome
@@ -71,8 +72,9 @@ def claim(
     names = queue_settings.exclude_paused(sorted(queue_settings.ready) if queues is None else queues)
     if not names or limit < 1:
         return []
+    selection, size = JobSelection(queues=names), ClaimSize(limit=limit, free_slots=limit)
     leases = claim_within_limits(
-        names, queue_settings, limit=limit, free_slots=limit, worker=worker, lease=lease, using=using
+        selection, size, queue_settings, worker=worker, lease=lease, using=using
     ).leases
     for key in get_rate_limit_keys(leases):
         notify_workers_after_commit(State.BLOCKED, using=using, key=key)

@@ -8,6 +8,7 @@ each job's generation (its claim counter), so that later writes from a previous 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
@@ -21,7 +22,6 @@ from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME
 from ..models import Job
 from .lease import (
-    EMPTY_CURSOR,
     QUEUE_START,
     Lease,
     LeaseKey,
@@ -33,29 +33,115 @@ from .lease import (
 # A worker stops prefetching while the payloads of its jobs take this many bytes.
 MAX_PREFETCH_BYTES = 16 * 1024 * 1024
 
-# Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
-_IN_QUEUE_AFTER_CURSOR = RawSQL(
-    "django_pgqueue_job.queue = wanted.queue"
-    " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
-    (),
-    output_field=BooleanField(),
-)
-# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole
-# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _queryset_to_inline_sql()
-# reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
-_NOT_SKIPPED = RawSQL(
-    "COALESCE(django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
-    (),
-    output_field=BooleanField(),
-)
-_IN_ONLY_IDS = RawSQL(
-    "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
-)
-_NEEDS_NO_ISOLATION = RawSQL(
-    "COALESCE(NOT django_pgqueue_job.needs_isolation, true)", (), output_field=BooleanField()
-)
-# The compiled candidates queries. Compiling one takes longer than running it.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobSelection:
+    """Which ready jobs a claim may take.
+
+    Attributes:
+        queues: The queue names, in the order to take jobs from them. Defaults to all queues.
+        after: The claim cursor: for each queue, the index position after which the scan starts.
+        only_ids: Consider only these job IDs.
+        skip_tasks: Task paths whose jobs to skip.
+    """
+
+    queues: Sequence[str] | None = None
+    after: Mapping[str, QueuePosition] = field(default_factory=dict)
+    only_ids: Sequence[int] | None = None
+    skip_tasks: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimSize:
+    """How many jobs a claim may take.
+
+    Attributes:
+        limit: The maximum number of jobs.
+        free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
+            before the first job on its last attempt, because a crash would fail that job without running it.
+            It also stops before a rate-limited job, because such jobs could accumulate and then start together,
+            and before a job that needs isolation.
+        prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
+        max_isolated: The maximum number of jobs that need isolation, because they may be crashing their workers.
+            By default, they are claimed like other jobs.
+    """
+
+    limit: int = 1
+    free_slots: int | None = None
+    prefetch_bytes: int = MAX_PREFETCH_BYTES
+    max_isolated: int | None = None
+
+
+ANY_JOB = JobSelection()
+ONE_JOB = ClaimSize()
+
+
+def claim(
+    *,
+    worker: str,
+    selection: JobSelection = ANY_JOB,
+    size: ClaimSize = ONE_JOB,
+    lease: timedelta = LEASE.default,
+    using: str | None = None,
+) -> list[Lease]:
+    """Lease ready jobs to a worker and increment each job's generation (its claim counter).
+
+    Args:
+        worker: The ID of the claiming worker.
+        selection: Which jobs to consider.
+        size: How many jobs to take.
+        lease: The lease duration, counted on the database clock.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        The new leases, highest priority first and then by job ID. Locked rows are skipped.
+
+    Raises:
+        DatabaseError: If the statement or the commit fails.
+    """
+    using = get_queue_database(using)
+    queues = get_queues_with_ready_jobs(using=using) if selection.queues is None else selection.queues
+    if not queues or size.limit < 1:
+        return []
+    params = {"worker": worker, "lease": lease, **_build_params(queues, selection, size)}
+    conditions = _get_conditions(selection, size)
+    cache_key = (using, *(condition.sql for condition in conditions))
+
+    with transaction.atomic(using=using, savepoint=False):
+        if cache_key not in _candidates_sql:
+            jobs = Job.objects.using(using).claimable().filter(*conditions)
+            _candidates_sql[cache_key] = _compile_candidates(jobs.select_for_update(skip_locked=True))
+        sql = f"""
+            WITH candidate AS MATERIALIZED ({_candidates_sql[cache_key]}), cutoff AS ({_PREFETCH_CUTOFF})
+            UPDATE django_pgqueue_job AS j
+            SET state = 'running', generation = j.generation + 1,
+                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+            WHERE {_IS_CANDIDATE_BEFORE_CUTOFF}
+            RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
+        """
+        return sort_by_priority(fetch_leases(sql, params, worker, lease, using))
+
+
+# The results of _compile_candidates(). Compiling the query takes longer than running it.
 _candidates_sql: dict[tuple[str, ...], str] = {}
+
+# The first candidate without a free slot that needs one, or whose payload exceeds the budget. The LIMIT keeps
+# PostgreSQL from reading the payloads of the remaining candidates, which may be large.
+_PREFETCH_CUTOFF = """
+    SELECT number
+    FROM (
+        SELECT number, needs_slot,
+               sum(octet_length(payload::text)) OVER (ROWS UNBOUNDED PRECEDING) AS total_bytes
+        FROM candidate WHERE number > %(free_slots)s
+    ) AS prefetched
+    WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
+"""
+# This also applies `max_isolated`. ARRAY() makes the UPDATE use the primary key.
+_IS_CANDIDATE_BEFORE_CUTOFF = """j.id = ANY (ARRAY(
+    SELECT id FROM candidate WHERE COALESCE(number < (SELECT number FROM cutoff), true)
+      AND (needs_isolation IS NOT TRUE OR id = ANY (ARRAY(
+          SELECT id FROM candidate WHERE needs_isolation LIMIT %(max_isolated)s::int)))
+))"""
 
 # Timestamps in epoch microseconds, clamped to Python's datetime range. Otherwise a single row with an
 # infinite timestamp, written by raw SQL, would break every claim.
@@ -82,113 +168,73 @@ RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
         started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
 
 
-def claim(
-    *,
-    worker: str,
-    queues: Sequence[str] | None = None,
-    limit: int = 1,
-    free_slots: int | None = None,
-    prefetch_bytes: int = MAX_PREFETCH_BYTES,
-    lease: timedelta = LEASE.default,
-    after: Mapping[str, QueuePosition] = EMPTY_CURSOR,
-    only_ids: Sequence[int] | None = None,
-    skip_tasks: Sequence[str] = (),
-    max_isolated: int | None = None,
-    using: str | None = None,
-) -> list[Lease]:
-    """Lease ready jobs to a worker and increment each job's generation (its claim counter).
-
-    Args:
-        worker: The ID of the claiming worker.
-        queues: The queue names, in the order to take jobs from them. Defaults to all queues.
-        limit: The maximum number of jobs.
-        free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
-            before the first job on its last attempt, because a crash would fail that job without running it.
-            It also stops before a rate-limited job, because such jobs could accumulate and then start together,
-            and before a job that needs isolation.
-        prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
-        lease: The lease duration, counted on the database clock.
-        after: The claim cursor: for each queue, the index position after which the scan starts.
-        only_ids: Consider only these job IDs.
-        skip_tasks: Task paths whose jobs to skip.
-        max_isolated: The maximum number of jobs that need isolation. By default, they are claimed like other jobs.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        The new leases, highest priority first and then by job ID. Locked rows are skipped.
-
-    Raises:
-        DatabaseError: If the statement or the commit fails.
-    """
-    using = get_queue_database(using)
-    if queues is None:
-        queues = get_queues_with_ready_jobs(using=using)
-    if not queues or limit < 1:
-        return []
-    params = {
-        "worker": worker,
+def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSize) -> dict[str, Any]:
+    positions = [selection.after.get(queue, QUEUE_START) for queue in queues]
+    return {
         "queues": list(queues),
-        "limit": limit,
-        "free_slots": limit if free_slots is None else free_slots,
-        "prefetch_bytes": prefetch_bytes,
-        "lease": lease,
-        "after_priorities": [after.get(queue, QUEUE_START)[0] for queue in queues],
-        "after_ids": [after.get(queue, QUEUE_START)[1] for queue in queues],
-        "only_ids": list(only_ids or ()),
-        "skip_tasks": list(skip_tasks),
-        "max_isolated": max_isolated,
+        "after_priorities": [priority for priority, _ in positions],
+        "after_ids": [job_id for _, job_id in positions],
+        "only_ids": list(selection.only_ids or ()),
+        "skip_tasks": list(selection.skip_tasks),
+        "limit": size.limit,
+        "free_slots": size.limit if size.free_slots is None else size.free_slots,
+        "prefetch_bytes": size.prefetch_bytes,
+        "max_isolated": size.max_isolated,
     }
-    conditions = [_IN_QUEUE_AFTER_CURSOR]
-    if skip_tasks:
-        conditions.append(_NOT_SKIPPED)
-    if max_isolated == 0:
-        conditions.append(_NEEDS_NO_ISOLATION)
-    if only_ids is not None:
-        conditions.append(_IN_ONLY_IDS)
-    cache_key = (using, *(condition.sql for condition in conditions))
 
-    with transaction.atomic(using=using, savepoint=False):
-        if cache_key not in _candidates_sql:
-            jobs = Job.objects.using(using).claimable().filter(*conditions)
-            jobs = jobs.select_for_update(skip_locked=True)
-            _candidates_sql[cache_key] = _queryset_to_inline_sql(
-                jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "payload")
-            )
-        # LATERAL scans the index pgqueue_job_ready once per queue. Without MATERIALIZED, a plan based on stale
-        # statistics can repeat the scan and exceed the limit. ARRAY() makes the UPDATE use the primary key.
-        # The cutoff is the first job without a free slot that needs one, or whose payload exceeds the budget. Its
-        # LIMIT keeps PostgreSQL from reading the payloads of the remaining candidates, which may be large.
-        sql = f"""
-            WITH candidate AS MATERIALIZED (
-                SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation AS needs_slot,
-                       needs_isolation, row_number() OVER () AS number
-                FROM (
-                    SELECT job.*
-                    FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
-                        AS wanted (queue, negated_priority, id)
-                    CROSS JOIN LATERAL ({_candidates_sql[cache_key]} LIMIT %(limit)s) AS job
-                    LIMIT %(limit)s
-                ) AS locked
-            ), cutoff AS (
-                SELECT number
-                FROM (
-                    SELECT number, needs_slot,
-                           sum(octet_length(payload::text)) OVER (ROWS UNBOUNDED PRECEDING) AS total_bytes
-                    FROM candidate WHERE number > %(free_slots)s
-                ) AS prefetched
-                WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
-            )
-            UPDATE django_pgqueue_job AS j
-            SET state = 'running', generation = j.generation + 1,
-                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
-            WHERE j.id = ANY (ARRAY(
-                SELECT id FROM candidate WHERE COALESCE(number < (SELECT number FROM cutoff), true)
-                  AND (needs_isolation IS NOT TRUE OR id = ANY (ARRAY(
-                      SELECT id FROM candidate WHERE needs_isolation LIMIT %(max_isolated)s::int)))
-            ))
-            RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
-        """
-        return sort_by_priority(fetch_leases(sql, params, worker, lease, using))
+
+# Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
+_IN_QUEUE_AFTER_CURSOR = RawSQL(
+    "django_pgqueue_job.queue = wanted.queue"
+    " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
+    (),
+    output_field=BooleanField(),
+)
+# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole
+# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _queryset_to_inline_sql()
+# reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
+_NOT_SKIPPED = RawSQL(
+    "COALESCE(django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
+    (),
+    output_field=BooleanField(),
+)
+_IN_ONLY_IDS = RawSQL(
+    "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
+)
+_NEEDS_NO_ISOLATION = RawSQL(
+    "COALESCE(NOT django_pgqueue_job.needs_isolation, true)", (), output_field=BooleanField()
+)
+
+
+def _get_conditions(selection: JobSelection, size: ClaimSize) -> list[RawSQL]:
+    conditions = [_IN_QUEUE_AFTER_CURSOR]
+    if selection.skip_tasks:
+        conditions.append(_NOT_SKIPPED)
+    if size.max_isolated == 0:
+        conditions.append(_NEEDS_NO_ISOLATION)
+    if selection.only_ids is not None:
+        conditions.append(_IN_ONLY_IDS)
+    return conditions
+
+
+def _compile_candidates(jobs: QuerySet[Job]) -> str:
+    """Return SQL that runs the locking query `jobs` for each queue in turn, and numbers the rows up to the limit.
+
+    LATERAL scans the index pgqueue_job_ready once per queue. The caller must use the result as a MATERIALIZED query.
+    Otherwise, a plan based on stale statistics can repeat the scan and exceed the limit.
+    """
+    rows = jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "payload")
+    return f"""
+        SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation AS needs_slot,
+               needs_isolation, row_number() OVER () AS number
+        FROM (
+            SELECT job.*
+            FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
+                AS wanted (queue, negated_priority, id)
+            CROSS JOIN LATERAL ({_queryset_to_inline_sql(rows)} LIMIT %(limit)s) AS job
+            LIMIT %(limit)s
+        ) AS locked
+    """
 
 
 def _queryset_to_inline_sql(queryset: QuerySet[Job, Any]) -> str:

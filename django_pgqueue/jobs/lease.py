@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from django.utils import timezone
@@ -21,7 +20,6 @@ LeaseKey = tuple[int, int, int]
 # (negated priority, job ID): a job's position in its queue's claim order.
 QueuePosition = tuple[int, int]
 QUEUE_START: QueuePosition = (-32768, 0)
-EMPTY_CURSOR: Mapping[str, QueuePosition] = MappingProxyType({})
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 

@@ -10,14 +10,16 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from datetime import timedelta
 from itertools import takewhile
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
-from ..constants import ALL_QUEUES
+from ..constants import ALL_QUEUES, LEASE
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES, claim, get_queues_with_ready_jobs
+from ..jobs.claim import READY_QUEUES, ClaimSize, JobSelection, claim, get_queues_with_ready_jobs
 from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
@@ -87,55 +89,64 @@ def load_queue_settings(*, check_ready: Sequence[str] | None, using: str) -> Que
 
 
 def claim_within_limits(
-    queues: Sequence[str],
+    selection: JobSelection,
+    size: ClaimSize,
     queue_settings: QueueSettings,
     *,
-    limit: int,
-    free_slots: int,
-    max_isolated: int | None = None,
+    worker: str,
+    lease: timedelta = LEASE.default,
     strict_order: bool = False,
     stop_at_locked_queue: bool = False,
     using: str,
-    **options: Any,
 ) -> ClaimResult:
-    """Claim up to `limit` ready jobs from unpaused queues, within each queue's concurrency limit.
+    """Claim ready jobs as `jobs.claim.claim()` does, but within each queue's concurrency limit.
 
-    `free_slots` is the number of jobs that the worker can start immediately. No more than that are claimed
-    from a queue with a concurrency limit, because even a job that has not started counts against the limit.
-    `max_isolated` and `options` are passed to `jobs.claim.claim()`.
+    `selection` must name its queues, none of which may be paused, and `size` must give its `free_slots`. No more than
+    that are claimed from a queue with a concurrency limit, because even a job that has not started counts against
+    the limit.
 
     With `strict_order`, a queue with a concurrency limit keeps its place between the other queues, at the cost of
     more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another transaction has locked
     the queue while one of its jobs could start.
     """
+    queues, limit, free_slots = selection.queues, size.limit, size.free_slots
+    assert queues is not None and free_slots is not None
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
-    options["max_isolated"] = max_isolated
     if not limited:
-        return ClaimResult(claim(queues=queues, limit=limit, free_slots=free_slots, using=using, **options))
+        return ClaimResult(claim(worker=worker, selection=selection, size=size, lease=lease, using=using))
     claimed: list[Lease] = []
+
+    def claim_more(names: list[str], *, limit: int, free_slots: int | None = None) -> list[Lease]:
+        max_isolated = size.max_isolated
+        if max_isolated is not None:
+            max_isolated -= sum(bool(each.needs_isolation) for each in claimed)
+        return claim(
+            worker=worker,
+            selection=replace(selection, queues=names),
+            size=replace(size, limit=limit, free_slots=free_slots, max_isolated=max_isolated),
+            lease=lease,
+            using=using,
+        )
+
     with transaction.atomic(using=using, savepoint=False):
         concurrency = lock_limited_queues(limited, using=using)
         for index, name in enumerate(queues):
             if len(claimed) >= limit:
                 break
             slots = max(free_slots - len(claimed), 0)
-            if max_isolated is not None:
-                options["max_isolated"] = max_isolated - sum(bool(lease.needs_isolation) for lease in claimed)
             if (
                 name in concurrency
                 and (capacity := get_queue_capacity(name, concurrency[name], using=using)) > 0
             ):
-                batch = claim(queues=[name], limit=min(capacity, slots), using=using, **options)
+                batch = claim_more([name], limit=min(capacity, slots))
                 if batch or (not free_slots and name in get_queues_with_ready_jobs(using=using)):
                     # Prefetching from other queues would keep the next free slot from this one.
                     limit = free_slots
                 claimed += batch
             elif unlimited and name == unlimited[0]:  # One statement covers several unlimited queues.
                 names = list(takewhile(unlimited.__contains__, queues[index:])) if strict_order else unlimited
-                claimed += claim(
-                    queues=names, limit=limit - len(claimed), free_slots=slots, using=using, **options
-                )
+                claimed += claim_more(names, limit=limit - len(claimed), free_slots=slots)
                 unlimited = unlimited[len(names) :]
                 if strict_order:  # The claim may have stopped at a job that cannot be prefetched.
                     limit = free_slots

@@ -21,7 +21,7 @@ from ..conf import Options, backend_aliases, get_raw_backend_options, parse_back
 from ..db.errors import is_transient_error
 from ..db.routing import use_database
 from ..exceptions import JobTimeout
-from ..jobs.claim import claim
+from ..jobs.claim import JobSelection, claim
 from ..jobs.claimed_job import ClaimedJob, LeaseValidity
 from ..jobs.finish import (
     AcceptedWrites,
@@ -91,7 +91,10 @@ class InlineWorker:
         sent_at = seconds_since_boot()
         with exclude_from_query_count(self._using):
             claimed = claim(
-                only_ids=[job_id], queues=queues, worker=self.id, lease=self._lease, using=self._using
+                worker=self.id,
+                selection=JobSelection(only_ids=[job_id], queues=queues),
+                lease=self._lease,
+                using=self._using,
             )
         for lease in claimed:
             return InlineClaimedJob(lease, sent_at=sent_at, stopping=self.stopping, using=self._using)

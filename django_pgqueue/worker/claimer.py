@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from ..constants import State
 from ..db.errors import StepErrorHandler
 from ..db.notify import notify_workers_of_backlog
-from ..jobs.claim import MAX_PREFETCH_BYTES, find_orphaned_leases
+from ..jobs.claim import MAX_PREFETCH_BYTES, ClaimSize, JobSelection, find_orphaned_leases
 from ..jobs.lease import Lease, QueuePosition
 from ..jobs.outcomes import AttemptOutcome
 from ..log import log_extra, logger
@@ -91,18 +91,24 @@ class JobClaimer:
         contended_since = self._contended_since or started_at
         may_wait = settings.strict_order and started_at - contended_since < MAX_CONTENDED_SECONDS
         queues = selector.rotate_queues()
-        leases, self._is_contended = claim_within_limits(
-            queues,
-            selector.queue_settings,
-            limit=plan.limit,
-            free_slots=plan.free_slots,
-            prefetch_bytes=MAX_PREFETCH_BYTES
-            - sum([len(job.lease.payload) for job in self._registry.get_jobs()]),
-            worker=settings.id,
-            lease=settings.lease,
+        selection = JobSelection(
+            queues=queues,
             after=selector.get_claim_start_positions(),
             skip_tasks=self._unknown_tasks.get_skipped_tasks(),
+        )
+        held_bytes = sum([len(job.lease.payload) for job in self._registry.get_jobs()])
+        size = ClaimSize(
+            limit=plan.limit,
+            free_slots=plan.free_slots,
+            prefetch_bytes=MAX_PREFETCH_BYTES - held_bytes,
             max_isolated=0 if self._registry.has_isolated_job else 1,
+        )
+        leases, self._is_contended = claim_within_limits(
+            selection,
+            size,
+            selector.queue_settings,
+            worker=settings.id,
+            lease=settings.lease,
             strict_order=settings.strict_order,
             stop_at_locked_queue=may_wait,
             using=settings.using,

@@ -16,6 +16,7 @@ from django_pgqueue import task
 from django_pgqueue.compat import TaskResultStatus, task_enqueued
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs.bulk import MAX_BATCH_JOBS, enqueue_many
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
@@ -226,7 +227,7 @@ def test_bulk_jobs_can_be_claimed():
     from django_pgqueue.jobs import claim
 
     add.enqueue_many([(1, 2), {"one": 3, "two": 4}])
-    arguments = [lease.arguments() for lease in claim.claim(worker="A", limit=2)]
+    arguments = [lease.arguments() for lease in claim.claim(worker="A", size=ClaimSize(limit=2))]
     assert arguments == [([1, 2], {}), ([], {"one": 3, "two": 4})]
 
 

@@ -13,6 +13,7 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_GENERATION, State, Verdict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs import renew as jobs_renew
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
@@ -47,7 +48,7 @@ def test_claim_orders_by_priority_then_id():
 
 def test_batch_claim_returns_highest_priorities_first():
     jobs = {priority: new_job(priority=priority) for priority in (0, -100, 100, 50, -50)}
-    assert claimed_ids(limit=3) == [jobs[100], jobs[50], jobs[0]]
+    assert claimed_ids(size=ClaimSize(limit=3)) == [jobs[100], jobs[50], jobs[0]]
 
 
 @pytest.mark.parametrize("priority", [-101, 101, 32767])
@@ -59,15 +60,15 @@ def test_out_of_range_priority_violates_constraint(priority):
 def test_claim_takes_only_ready_jobs_in_requested_queues():
     a, b, _ = new_job(queue="a"), new_job(queue="b"), new_job(queue="c")
     new_job(queue="a", state="scheduled")
-    assert claimed_ids(queues=["a", "b"], limit=10) == [a, b]
-    assert claimed_ids(queues=["nobody's"], limit=10) == []
+    assert claimed_ids(selection=JobSelection(queues=["a", "b"]), size=ClaimSize(limit=10)) == [a, b]
+    assert claimed_ids(selection=JobSelection(queues=["nobody's"]), size=ClaimSize(limit=10)) == []
 
 
 def test_claiming_from_an_empty_list_of_queues_returns_no_jobs():
     a, b = new_job(queue="a"), new_job(queue="b")
-    assert claimed_ids(queues=[], limit=10) == []
-    assert claimed_ids(limit=0) == []
-    assert claimed_ids(queues=None, limit=10) == [a, b]
+    assert claimed_ids(selection=JobSelection(queues=[]), size=ClaimSize(limit=10)) == []
+    assert claimed_ids(size=ClaimSize(limit=0)) == []
+    assert claimed_ids(selection=JobSelection(queues=None), size=ClaimSize(limit=10)) == [a, b]
 
 
 @pytest.mark.parametrize(
@@ -78,12 +79,14 @@ def test_queue_names_match_literally(name):
     new_job(queue="other")
     job_id = new_job(queue=name)
     assert set(claim.get_queues_with_ready_jobs(using="default")) == {"other", name}
-    assert claimed_ids(queues=[name], limit=10) == [job_id]
+    assert claimed_ids(selection=JobSelection(queues=[name]), size=ClaimSize(limit=10)) == [job_id]
 
 
 def test_queues_are_claimed_in_listed_order():
     a, b = new_jobs(3, queue="a"), new_jobs(3, queue="b")
-    assert claimed_ids(queues=["b", "a"], limit=4) == sorted([*b, a[0]])
+    assert claimed_ids(selection=JobSelection(queues=["b", "a"]), size=ClaimSize(limit=4)) == sorted(
+        [*b, a[0]]
+    )
 
 
 @pytest.mark.parametrize("queues", [["a"], ["a", "b"], ["b", "a", "c"], None])
@@ -92,7 +95,7 @@ def test_claim_locks_only_claimed_rows(queues):
     for queue in "abc":
         new_jobs(20, queue=queue)
     with transaction.atomic():
-        claimed = claimed_ids(queues=queues, limit=7)
+        claimed = claimed_ids(selection=JobSelection(queues=queues), size=ClaimSize(limit=7))
         assert len(claimed) == 7
         assert locked_ids() == set(claimed)
 
@@ -116,8 +119,15 @@ def test_claim_respects_limit_with_stale_planner_statistics():
         cursor.execute("ROLLBACK TO SAVEPOINT before")
         assert plain > 5  # The setup reproduces the problem.
 
-        assert len(claim.claim(worker="A", limit=5)) == 5
-        assert len(claim.claim(worker="A", limit=5, queues=["default", "other"])) == 5
+        assert len(claim.claim(worker="A", size=ClaimSize(limit=5))) == 5
+        assert (
+            len(
+                claim.claim(
+                    worker="A", selection=JobSelection(queues=["default", "other"]), size=ClaimSize(limit=5)
+                )
+            )
+            == 5
+        )
         assert Job.objects.running().count() == 10
         expire(*Job.objects.running().values_list("pk", flat=True))
         assert len(reclaim.reclaim(worker="B", limit=5)) == 5
@@ -128,7 +138,7 @@ def test_claim_respects_limit_with_stale_planner_statistics():
 
 def test_reclaim_respects_queue_selection_and_exclusion():
     ids = {queue: new_job(queue=queue) for queue in "abc"}
-    claim.claim(worker="A", limit=3)
+    claim.claim(worker="A", size=ClaimSize(limit=3))
     expire(*ids.values())
     assert (
         reclaim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
@@ -143,7 +153,7 @@ def test_reclaim_respects_queue_selection_and_exclusion():
 def test_only_expired_jobs_that_may_run_again_are_reclaimed():
     healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
     orphan = new_job()
-    assert len(claim.claim(worker="A", limit=151)) == 151
+    assert len(claim.claim(worker="A", size=ClaimSize(limit=151))) == 151
     for job_id in stopping:
         transitions.cancel(job_id)
     expire(*exhausted, *stopping, orphan)
@@ -154,7 +164,7 @@ def test_only_expired_jobs_that_may_run_again_are_reclaimed():
 def test_reclaim_does_not_require_worker_row():
     """Recovery depends only on the job's lease."""
     orphans = new_jobs(20)
-    claim.claim(worker="same name", limit=20)
+    claim.claim(worker="same name", size=ClaimSize(limit=20))
     expire(*orphans)
     claimed = reclaim.reclaim(worker="same name", limit=20)
     assert Counter(lease.generation for lease in claimed) == {2: 20}
@@ -190,7 +200,7 @@ def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
     last = new_job(priority=100, generation=MAX_GENERATION)
     last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
     usual = new_job()
-    assert claimed_ids(limit=10) == [last_but_one, usual]
+    assert claimed_ids(size=ClaimSize(limit=10)) == [last_but_one, usual]
     assert row(last).state == "ready"
     expire(last_but_one, usual)
     assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [usual]
@@ -218,7 +228,7 @@ def test_expired_job_fails_if_it_has_been_claimed_the_maximum_number_of_times():
 def test_attempt_counter_does_not_overflow():
     edge = new_job(attempts=MAX_INT32 - 1, max_attempts=MAX_INT32, priority=100)
     usual = new_job()
-    leases = claim.claim(worker="A", limit=2)
+    leases = claim.claim(worker="A", size=ClaimSize(limit=2))
     assert [(lease.job_id, lease.attempt) for lease in leases] == [(edge, MAX_INT32), (usual, 1)]
     assert consumer.fail(leases[0], ValueError(), delay=timedelta(0)) == Verdict.ACCEPTED
     assert row(edge).state == "failed"
@@ -247,7 +257,7 @@ def test_job_inserted_with_raw_sql_can_be_claimed():
 def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert_num_queries):
     new_jobs(50)
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
-        leases = claim.claim(worker="A", queues=["default"], limit=50)
+        leases = claim.claim(worker="A", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=50))
     with django_assert_num_queries(1):
         jobs_renew.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
@@ -287,7 +297,7 @@ def test_ready_job_with_future_run_after_is_not_claimed() -> None:
             "INSERT INTO django_pgqueue_job (task, payload, run_after)"
             " VALUES ('x', '{}', now() + interval '1 hour'), ('y', '{}', now() - interval '1 hour')"
         )
-    assert [lease.task for lease in claim.claim(worker="A", limit=5)] == ["y"]
+    assert [lease.task for lease in claim.claim(worker="A", size=ClaimSize(limit=5))] == ["y"]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -429,10 +439,13 @@ def test_claim_stops_when_payloads_of_prefetched_jobs_exceed_budget(
 ) -> None:
     """PostgreSQL compresses these payloads to about 1 kB, but a worker holds them uncompressed."""
     ids = new_jobs(6, payload={"args": ["x" * 100_000], "kwargs": {}})
-    assert claimed_ids(limit=6, free_slots=free_slots, prefetch_bytes=prefetch_bytes) == ids[:expected]
+    assert (
+        claimed_ids(size=ClaimSize(limit=6, free_slots=free_slots, prefetch_bytes=prefetch_bytes))
+        == ids[:expected]
+    )
 
 
 def test_job_that_needs_isolation_is_not_prefetched():
     healthy, suspect, _ = new_job(), new_job(needs_isolation=True), new_job()
-    assert claimed_ids(limit=3, free_slots=0, max_isolated=1) == [healthy]
-    assert claimed_ids(limit=1, free_slots=1, max_isolated=1) == [suspect]
+    assert claimed_ids(size=ClaimSize(limit=3, free_slots=0, max_isolated=1)) == [healthy]
+    assert claimed_ids(size=ClaimSize(limit=1, free_slots=1, max_isolated=1)) == [suspect]

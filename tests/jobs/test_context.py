@@ -8,6 +8,7 @@ from django.db import transaction
 from django_pgqueue import JobCancelled, LeaseLost, consumer
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Job, Rejection
@@ -52,7 +53,7 @@ def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
 def test_identical_jobs_have_different_idempotency_keys():
     new_job()
     new_job()
-    one, other = claim.claim(worker="A", limit=2)
+    one, other = claim.claim(worker="A", size=ClaimSize(limit=2))
     assert get_idempotency_key(one) != get_idempotency_key(other)
 
 

@@ -10,6 +10,7 @@ from django.db import transaction
 from django_pgqueue import LeaseLost, consumer
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.operations import transitions
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context, inject_insert_conflicts
@@ -88,7 +89,7 @@ def test_context_once_saves_falsy_result(falsy_value, context):
 
 def test_context_once_saves_a_separate_result_for_each_name_and_job():
     new_jobs(2)
-    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
     mailer = FakeMailer()
     for context, name in ((one, "a"), (one, "b"), (other, "a")):
         context.once(name, mailer.send, context.job_id)
@@ -222,7 +223,7 @@ def test_concurrent_calls_with_the_same_name_raise_runtime_error(context):
 
 def test_different_jobs_can_save_results_under_the_same_name():
     new_jobs(2)
-    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    one, other = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
     assert one.once("mail", lambda: other.once("mail", lambda: "sent")) == "sent"
     assert Effect.objects.count() == 2
 

@@ -23,7 +23,7 @@ from django_pgqueue import InvalidPayload, chain, step, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
 from django_pgqueue.consumer import complete
-from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.claim import JobSelection, claim
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
 
@@ -388,7 +388,7 @@ VALUES = st.recursive(
 @given(args=st.lists(VALUES, max_size=3), kwargs=st.dictionaries(TEXT, VALUES, max_size=3))
 def test_arbitrary_json_arguments_round_trip_unchanged(args: list[object], kwargs: dict[str, object]) -> None:
     noop.using(queue_name="reports").enqueue(*args, **kwargs)
-    (lease,) = claim(worker=WORKER, queues=["reports"])
+    (lease,) = claim(worker=WORKER, selection=JobSelection(queues=["reports"]))
     assert lease.arguments() == (args, kwargs)
     assert complete(lease) == Verdict.ACCEPTED
 
@@ -423,7 +423,7 @@ def test_long_unicode_unique_key_and_queue_name_are_accepted(settings) -> None:
     key, queue = "ключ😀-" * 42, "очередь😀-" * 11
     result = noop.using(unique_key=key, queue_name=queue).enqueue()
     assert noop.using(unique_key=key, queue_name=queue).enqueue().id == result.id
-    (lease,) = claim(worker=WORKER, queues=[queue])
+    (lease,) = claim(worker=WORKER, selection=JobSelection(queues=[queue]))
     assert complete(lease) == Verdict.ACCEPTED
 
 

@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue import consumer, task
 from django_pgqueue.compat import InvalidTask, task_enqueued
-from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
@@ -105,7 +105,7 @@ def test_duplicate_enqueued_in_rolled_back_savepoint_creates_no_job() -> None:
             index.enqueue_many([1, 2])
             transaction.set_rollback(True)
         index.enqueue(1)
-        DatabaseThread(lambda: claim(worker="A", limit=2)).result()
+        DatabaseThread(lambda: claim(worker="A", size=ClaimSize(limit=2))).result()
     assert Job.objects.ready().get().unique_key == "1"
 
 

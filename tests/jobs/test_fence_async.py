@@ -12,6 +12,7 @@ from django_pgqueue import LeaseLost
 from django_pgqueue.db.connections import close_all_connections
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim, fence
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Rejection
 from django_pgqueue.serialization import encode_result
 from testproject.shop.models import Order
@@ -178,7 +179,7 @@ def test_writing_to_another_database_inside_async_transaction_raises(context):
 def test_two_jobs_of_one_event_loop_do_not_share_a_transaction():
     """Both jobs are inside `complete()` concurrently. One rolls back and the other commits."""
     new_jobs(2)
-    good, bad = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    good, bad = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
 
     async def job(context, number, both_inside, fails):
         async with ThreadSensitiveContext():

@@ -10,6 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer, tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
@@ -126,7 +127,7 @@ def test_outcome_is_saved_even_if_history_insert_fails(case, failing_sql, caplog
     """Possible causes are a trigger, an out-of-date sequence, or a table missing during a rolling deploy."""
     make_outcome, table, state = RECORDED_OUTCOMES[case]
     new_jobs(2)
-    batch = claim.claim(worker="A", limit=2)
+    batch = claim.claim(worker="A", size=ClaimSize(limit=2))
     with connection.cursor() as cursor:
         cursor.execute(
             f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {failing_sql}; RETURN NEW; END $$;"
@@ -160,7 +161,7 @@ def test_error_message_that_cannot_be_stored_is_replaced_by_placeholder(lease):
 
 def test_batch_inserts_events_in_one_statement():
     new_jobs(6)
-    batch = claim.claim(worker="A", limit=6)
+    batch = claim.claim(worker="A", size=ClaimSize(limit=6))
     newer = expire_and_reclaim(batch[5], "B")
     outcomes = [
         AttemptOutcome.done(batch[0]),
@@ -184,7 +185,7 @@ def test_batch_inserts_events_in_one_statement():
 
 def test_batch_without_events_needs_no_extra_query():
     new_jobs(3)
-    batch = claim.claim(worker="A", limit=3)
+    batch = claim.claim(worker="A", size=ClaimSize(limit=3))
     outcomes = [
         AttemptOutcome.done(batch[0]),
         AttemptOutcome.done(batch[1], '"x"'),

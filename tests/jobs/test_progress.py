@@ -14,6 +14,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.compat import task_backends
 from django_pgqueue.jobs import claim, finish
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_progress, validate_progress
@@ -57,7 +58,7 @@ def test_progress_is_saved_between_heartbeats_without_renewing_leases(
 ) -> None:
     monkeypatch.setattr("django_pgqueue.worker.heartbeat.PROGRESS_INTERVAL_SECONDS", 0.01)
     new_jobs(2)
-    context, stale = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    context, stale = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
     with heartbeat_running(context.claimed_job, stale.claimed_job, beat_seconds=3600) as heartbeat:
         until(lambda: heartbeat.service.has_succeeded, "the first heartbeat", within=WAIT_TIMEOUT)
         lease_until = row(context.job_id).lease_until
@@ -109,7 +110,7 @@ def test_repeated_report_and_report_inside_fence_cause_no_query() -> None:
 
 def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:
     new_jobs(5)
-    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=5)]
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=5))]
     claimed_jobs = [context.claimed_job for context in contexts]
     with CaptureQueriesContext(connection) as queries:
         flush_progress(*claimed_jobs)
@@ -128,7 +129,7 @@ def test_heartbeat_writes_only_changed_progress_in_one_query() -> None:
 
 def test_progress_for_locked_row_is_deferred_to_next_heartbeat() -> None:
     new_jobs(2)
-    locked, free = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    locked, free = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
     locked.progress(0.1)
     free.progress(0.2)
     with session() as other:
@@ -202,7 +203,7 @@ def test_manual_retry_clears_progress() -> None:
 
 def test_progress_write_error_does_not_fail_job() -> None:
     constrained, other = new_jobs(2)
-    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=2)]
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2))]
     with connection.cursor() as cursor:
         cursor.execute(
             f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT odd CHECK (id <> {constrained} OR progress IS NULL)"

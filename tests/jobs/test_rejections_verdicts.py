@@ -10,6 +10,7 @@ from django.db import OperationalError
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, outcomes
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.holding import disconnect_at_commit
 from tests.support.tools import (
@@ -121,7 +122,7 @@ def test_completion_for_uncommitted_claim_is_rejected(lease):
 
 def test_batch_write_accepts_or_rejects_each_job_separately():
     ids = new_jobs(6)
-    leases = dict(zip(ids, claim.claim(worker="A", limit=6), strict=True))
+    leases = dict(zip(ids, claim.claim(worker="A", size=ClaimSize(limit=6)), strict=True))
     good, twice, moved, late, ended, gone = (leases[job_id] for job_id in ids)
     complete(twice)
     expire_and_reclaim(moved)

@@ -4,6 +4,7 @@ import pytest
 
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
@@ -17,7 +18,7 @@ def test_lease_expiry_ends_job_that_may_not_run_again():
     """Each finished job gets a failure record with the reason."""
     exhausted, cancelled, retryable, healthy = new_jobs(4, max_attempts=2)
     Job.objects.filter(pk=exhausted).update(max_attempts=1)
-    claim.claim(worker="A", limit=4)
+    claim.claim(worker="A", size=ClaimSize(limit=4))
     transitions.cancel(cancelled)
     assert maintenance_expire.finalize_exhausted_jobs() == []
     expire(exhausted, cancelled, retryable)

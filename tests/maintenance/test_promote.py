@@ -6,7 +6,7 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue import task
-from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Job
 
@@ -25,4 +25,4 @@ def test_scheduled_job_becomes_ready_only_when_due() -> None:
     assert promote_due_jobs() == 0
     Job.objects.filter(pk=due.id).update(run_after=timezone.now() - timedelta(seconds=1))
     assert promote_due_jobs() == 1
-    assert [lease.job_id for lease in claim(worker=WORKER, limit=5)] == [int(due.id)]
+    assert [lease.job_id for lease in claim(worker=WORKER, size=ClaimSize(limit=5))] == [int(due.id)]

@@ -13,6 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance.prune import (
     DeadWorkerPruner,
     HistoryRecordPruner,
@@ -90,7 +91,7 @@ def test_running_and_waiting_jobs_are_never_deleted_however_old():
 
 def test_pruning_job_deletes_only_its_own_failure_and_side_effect_records():
     jobs = new_jobs(2)
-    for old in claim.claim(worker="A", limit=2):
+    for old in claim.claim(worker="A", size=ClaimSize(limit=2)):
         Effect.objects.create(job_id=old.job_id, key="mail", generation=1)
         newer = expire_and_reclaim(old)  # leaves a failure
         consumer.complete(old)  # leaves a rejection
@@ -238,7 +239,7 @@ def test_pruning_does_not_interfere_with_workers():
 
     def work():
         try:
-            while batch := claim.claim(worker="A", limit=5):
+            while batch := claim.claim(worker="A", size=ClaimSize(limit=5)):
                 for lease in batch:
                     assert consumer.complete(lease) == "accepted"
         finally:
@@ -288,7 +289,7 @@ def lease():
 def test_rejected_write_records_are_pruned_independently_of_their_job():
     """A rejection explains why a job ran twice, which is still useful after the job is pruned."""
     pruned, kept, deleted = new_jobs(3)
-    leases = claim.claim(worker="A", limit=3)
+    leases = claim.claim(worker="A", size=ClaimSize(limit=3))
     newer = [expire_and_reclaim(lease) for lease in leases]
     for lease in leases:
         consumer.complete(lease)

@@ -266,7 +266,7 @@ def test_delete_removes_related_rows_and_skips_running_jobs() -> None:
         create_failed_job(headers={"tenant": 43}),
     )
     running = new_job(priority=5, **tenant_fields)
-    assert claim_one(limit=1).job_id == running
+    assert claim_one().job_id == running
     for job_id in (finished, other):
         Failure.objects.create(job_id=job_id, generation=1, kind="error", message="Ann's address is wrong")
         Effect.objects.create(job_id=job_id, key="sent", generation=1, result="to Ann")

@@ -16,6 +16,7 @@ from django.db.models.functions import Now
 from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_WORKER_IDS, RETRY_DELAY
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import (
     Effect,
@@ -257,7 +258,7 @@ def populate_queue() -> None:
     transitions.retry(exhausted.job_id)
     transitions.cancel(new_job())
     new_jobs(3)
-    claim.claim(worker="A", limit=2)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
     new_job(state="scheduled")
     new_job(state="blocked", limit_key="busy")
 

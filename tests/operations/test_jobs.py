@@ -17,6 +17,7 @@ import django_pgqueue
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import MAX_ACTOR, Verdict
 from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import transitions
@@ -240,7 +241,7 @@ def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.Monk
     monkeypatch.setattr(transitions, "BATCH_SIZE", 4)
     monkeypatch.setattr(transitions, "FETCH_SIZE", 7)
     new_jobs(3, queue="held")
-    held = claim.claim(worker="A", limit=3)
+    held = claim.claim(worker="A", size=ClaimSize(limit=3))
     consumer.complete(held[0])
     new_jobs(20)
     new_jobs(2, task="other")
@@ -261,7 +262,7 @@ def test_every_operation_has_bulk_variant() -> None:
     assert operations.reschedule_many(jobs, run_after=HOUR).outcomes == {"scheduled": 2}
     assert operations.run_now_many(jobs).outcomes == {"ready": 2}
     assert operations.move_many(jobs, priority=5).outcomes == {"ready": 2}
-    claim.claim(worker="A", limit=2)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
     assert operations.revoke_lease_many(jobs).outcomes == {"ready": 2}
     assert operations.cancel_many(jobs).outcomes == {"cancelled": 2}
     assert operations.retry_many(jobs).outcomes == {"ready": 2}
@@ -344,7 +345,7 @@ def test_bulk_operation_rejects_single_id_and_other_querysets() -> None:
 def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operations_jobs, "LOCK_RETRY_DELAYS", (0.0, 0.01))
     ready, running, held = new_job(), new_job(priority=9), new_job()
-    claim_one(limit=1)
+    claim_one()
     assert str(operations.delete(ready, by="anna")) == "deleted"
     assert str(operations.delete(ready)) == "the job no longer exists"
     assert (

@@ -13,6 +13,7 @@ from django_pgqueue import consumer, operations, task
 from django_pgqueue.constants import State
 from django_pgqueue.db import notify
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, LimitState
@@ -249,7 +250,7 @@ def test_rate_limit_does_not_drift_over_an_hour():
     started = len(run_unblock("key").jobs)
     assert started == 100
     for _ in range(60):
-        claim.claim(worker="A", limit=100)
+        claim.claim(worker="A", size=ClaimSize(limit=100))
         started += len(run_unblock("key", rules=False).jobs)  # Workers check a rate limit after each claim.
         advance_time(MINUTE)
         started += len(run_unblock("key", rules=False).jobs)
@@ -262,7 +263,7 @@ def test_rate_limit_is_not_exceeded_after_jobs_waited_for_a_worker(concurrency):
     for _ in range(5):
         run_unblock("key")
         advance_time(10 * HOUR)
-    assert len(claim.claim(worker="A", limit=20)) == 4
+    assert len(claim.claim(worker="A", size=ClaimSize(limit=20))) == 4
     assert run_unblock("key").jobs == []
     advance_time(HOUR)
     assert len(run_unblock("key").jobs) == 1
@@ -274,7 +275,7 @@ def test_rate_limited_jobs_are_not_prefetched(is_override):
         operations.set_limit("key", rate=Rate(1, burst=5))
     create_blocked_jobs(5, concurrency=5, rate=None if is_override else 1, burst=5)
     run_unblock("key")
-    assert len(claim.claim(worker="A", limit=5, free_slots=2)) == 2
+    assert len(claim.claim(worker="A", size=ClaimSize(limit=5, free_slots=2))) == 2
 
 
 @pytest.mark.parametrize(
@@ -426,7 +427,7 @@ def test_lease_identifies_the_concurrency_limit_of_its_job():
     create_blocked_jobs(concurrency=1)
     run_unblock("key")
     lease: Lease
-    (lease,) = claim.claim(worker="A", limit=5)
+    (lease,) = claim.claim(worker="A", size=ClaimSize(limit=5))
     assert lease.limit_key == "key"
 
 

@@ -11,6 +11,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import consumer, operations
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
 from tests.support.databases import build_database_url
@@ -79,28 +80,31 @@ def test_expired_lease_counts_toward_queue_concurrency() -> None:
     assert claim_ids() == []
 
 
+def claim_five(queues, queue_settings, free_slots=5):
+    selection, size = JobSelection(queues=queues), ClaimSize(limit=5, free_slots=free_slots)
+    return claim_within_limits(selection, size, queue_settings, worker="w", using="default")
+
+
 def test_claim_skips_queue_locked_by_another_transaction() -> None:
     new_job(queue="few")
     other = new_job(queue="many")
     operations.set_queue_concurrency("few", 1)
     queue_settings = load_queue_settings(check_ready=None, using="default")
-    params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with psycopg.connect(build_database_url(connection.settings_dict["NAME"])) as session:
         session.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
-        leases, is_contended = claim_within_limits(["few", "many"], queue_settings, **params)
+        leases, is_contended = claim_five(["few", "many"], queue_settings)
     assert ([lease.job_id for lease in leases], is_contended) == ([other], True)
-    leases, is_contended = claim_within_limits(["few"], queue_settings, **params)
+    leases, is_contended = claim_five(["few"], queue_settings)
     assert (len(leases), is_contended) == (1, False)
 
 
 def test_claim_from_unlimited_queues_uses_one_query() -> None:
     new_jobs(3, queue="a")
     new_jobs(3, queue="b")
-    params = {"limit": 5, "free_slots": 5, "worker": "w", "using": "default"}
     with transaction.atomic():
         for limited, count in ((frozenset(), 1), (frozenset({"c"}), 1), (frozenset({"b"}), 2)):
             with CaptureQueriesContext(connection) as queries:
-                claim_within_limits(["a", "b"], QueueSettings(limited=limited), **params)
+                claim_five(["a", "b"], QueueSettings(limited=limited))
             assert len(queries) == count, queries.captured_queries
 
 
@@ -147,7 +151,6 @@ def test_empty_queue_with_concurrency_limit_does_not_prevent_prefetching_jobs() 
     new_jobs(10, queue="many")
     operations.set_queue_concurrency("few", 1)
     queue_settings = load_queue_settings(check_ready=[], using="default")
-    options = {"limit": 5, "free_slots": 0, "worker": "w", "using": "default"}
-    assert len(claim_within_limits(["few", "many"], queue_settings, **options).leases) == 5
+    assert len(claim_five(["few", "many"], queue_settings, free_slots=0).leases) == 5
     new_job(queue="few")
-    assert claim_within_limits(["few", "many"], queue_settings, **options).leases == []
+    assert claim_five(["few", "many"], queue_settings, free_slots=0).leases == []

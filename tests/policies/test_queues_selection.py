@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.policies.queues import SLOW_LOOKUP_SAMPLES, QueueSelector, QueueSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
@@ -27,7 +28,10 @@ def test_small_queue_is_not_starved_by_large_queues():
     new_jobs(500, queue="fuller")
     rare = new_job(queue="rare", priority=-100)
     selector = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
-    claims = [claimed_ids(queues=selector.rotate_queues(), limit=10) for _ in range(3)]
+    claims = [
+        claimed_ids(selection=JobSelection(queues=selector.rotate_queues()), size=ClaimSize(limit=10))
+        for _ in range(3)
+    ]
     assert sum(rare in claim for claim in claims) == 1
     assert [len(claim) for claim in claims] == [10, 10, 10]
 
@@ -37,7 +41,10 @@ def test_small_queue_is_not_starved_when_serving_all_queues():
     new_jobs(300, queue="full")
     rare = new_job(queue="rare")
     selector = QueueSelector(None, frozenset(), using="default")
-    assert any(rare in claimed_ids(queues=selector.rotate_queues(), limit=5) for _ in range(2))
+    assert any(
+        rare in claimed_ids(selection=JobSelection(queues=selector.rotate_queues()), size=ClaimSize(limit=5))
+        for _ in range(2)
+    )
 
 
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
@@ -190,7 +197,9 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
         for _ in range(SLOW_LOOKUP_SAMPLES):
             selector.request_queue_lookup()
             queues = selector.rotate_queues()
-        selector.record_claim(jobs_claim.claim(worker="A", queues=queues), requested=1)
+        selector.record_claim(
+            jobs_claim.claim(worker="A", selection=JobSelection(queues=queues)), requested=1
+        )
         return selector.get_claim_start_positions()
 
     new_jobs(2, priority=-1)

@@ -32,8 +32,8 @@ def new_jobs(count: int, **columns: Any) -> list[int]:
     return [job.pk for job in Job.objects.bulk_create(rows)]
 
 
-def claim_one(worker: str = "A", **kwargs: Any) -> Lease:
-    (lease,) = claim.claim(worker=worker, **kwargs)
+def claim_one(worker: str = "A", queues: list[str] | None = None, **kwargs: Any) -> Lease:
+    (lease,) = claim.claim(worker=worker, selection=claim.JobSelection(queues=queues), **kwargs)
     return lease
 
 

@@ -12,7 +12,7 @@ from django_pgqueue import Backoff, DoNotRetry, JobContext, Retry, Snooze, task
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.constants import FINISHED_STATES, FailureKind, State, Verdict
 from django_pgqueue.consumer import complete, fail, release
-from django_pgqueue.jobs.claim import claim
+from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.reclaim import reclaim
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
@@ -237,7 +237,7 @@ def test_no_sequence_of_state_changes_leaves_a_job_stuck_forever(seed: int) -> N
         succeed.using(max_attempts=rng.randint(1, 3)).enqueue(number)
     held: list[Any] = []
     moves: list[Any] = [
-        lambda: held.extend(claim(worker=WORKER, limit=2)),
+        lambda: held.extend(claim(worker=WORKER, size=ClaimSize(limit=2))),
         lambda: held.extend(reclaim(worker=WORKER, limit=2)),
         lambda: held and complete(rng.choice(held)),
         lambda: held and fail(rng.choice(held), ValueError("no"), delay=timedelta(0)),

@@ -14,6 +14,7 @@ from django_pgqueue import task
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
 from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
@@ -239,7 +240,9 @@ def test_worker_skips_unknown_task_for_increasing_periods(monkeypatch, caplog) -
 def test_claim_skips_jobs_of_unknown_tasks() -> None:
     new_jobs(3, task="shop.new", priority=9)
     known = new_job(task="shop.old")
-    (lease,) = claim.claim(worker="A", limit=4, skip_tasks=["shop.new"])
+    (lease,) = claim.claim(
+        worker="A", selection=JobSelection(skip_tasks=["shop.new"]), size=ClaimSize(limit=4)
+    )
     assert lease.job_id == known
     complete(lease)
-    assert len(claim.claim(worker="A", limit=4)) == 3
+    assert len(claim.claim(worker="A", size=ClaimSize(limit=4))) == 3

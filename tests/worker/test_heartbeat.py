@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
@@ -37,7 +38,10 @@ def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""
     lease_time = timedelta(seconds=1.5)
     new_jobs(2)
-    fenced, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2, lease=lease_time))
+    fenced, other = (
+        build_job_context(lease)
+        for lease in claim.claim(worker="A", size=ClaimSize(limit=2), lease=lease_time)
+    )
     beats = []
     with heartbeat_running(fenced.claimed_job, other.claimed_job) as heartbeat:
         with getattr(fenced, block)():
@@ -78,7 +82,7 @@ def read_committed_lease_expiry(job_id):
 def test_heartbeat_does_not_mistake_completed_job_for_a_lost_lease():
     """Heartbeats run before, during and after the commits of the completions."""
     new_jobs(60)
-    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", limit=60)]
+    contexts = [build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=60))]
     with heartbeat_running(*[context.claimed_job for context in contexts], beat_seconds=0.001):
         for number, context in enumerate(contexts):
             with context.complete():
@@ -90,7 +94,7 @@ def test_heartbeat_does_not_mistake_completed_job_for_a_lost_lease():
 
 def test_every_heartbeat_reports_pending_cancellation():
     new_jobs(2)
-    target, other = (build_job_context(lease) for lease in claim.claim(worker="A", limit=2))
+    target, other = (build_job_context(lease) for lease in claim.claim(worker="A", size=ClaimSize(limit=2)))
     callbacks = []
     with heartbeat_running(target.claimed_job, other.claimed_job) as heartbeat:
         heartbeat._on_cancelled = lambda: callbacks.append(target.claimed_job.is_cancel_requested)

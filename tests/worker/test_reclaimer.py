@@ -13,6 +13,7 @@ from django_pgqueue import consumer, operations
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim, renew
 from django_pgqueue.jobs import reclaim as jobs_reclaim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.policies.queues import QueueSelector
 from django_pgqueue.worker.claimer import JobClaimer
@@ -154,7 +155,7 @@ def test_expired_job_is_reclaimed_even_if_every_query_is_slow(clock) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_expired_jobs_are_reclaimed_in_priority_order(clock) -> None:
     job_ids, urgent_id = new_jobs(9), new_job(priority=100)
-    for lease in claim.claim(worker="gone", limit=10):
+    for lease in claim.claim(worker="gone", size=ClaimSize(limit=10)):
         expire(lease.job_id)
     reclaimer = make_reclaimer()
     assert not reclaim(reclaimer, free_slots=0)
@@ -167,7 +168,7 @@ def test_expired_jobs_are_reclaimed_in_priority_order(clock) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_busy_worker_does_not_reclaim_job_with_one_attempt_left(clock) -> None:
     new_jobs(3, max_attempts=2)
-    for lease in claim.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", size=ClaimSize(limit=3)):
         expire(lease.job_id)
     reclaimer = make_reclaimer()
     for _ in range(3):
@@ -180,9 +181,9 @@ def test_busy_worker_does_not_reclaim_job_with_one_attempt_left(clock) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_earlier_task_errors_do_not_delay_reclaiming_jobs(clock) -> None:
     new_jobs(3)
-    for lease in claim.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", size=ClaimSize(limit=3)):
         consumer.fail(lease, ValueError(), delay=timedelta(0))
-    for lease in claim.claim(worker="gone", limit=3):
+    for lease in claim.claim(worker="gone", size=ClaimSize(limit=3)):
         expire(lease.job_id)
     reclaimer = make_reclaimer()
     assert not reclaim(reclaimer)
@@ -191,11 +192,14 @@ def test_earlier_task_errors_do_not_delay_reclaiming_jobs(clock) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
+def lose_two_leases(job_count: int) -> None:
+    expire(*(lease.job_id for lease in claim.claim(worker="gone", size=ClaimSize(limit=job_count))))
+    expire(*(lease.job_id for lease in jobs_reclaim.reclaim(worker="gone", limit=job_count)))
+
+
 def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
-    for take in (claim.claim, jobs_reclaim.reclaim):
-        for lease in take(worker="gone", limit=2):
-            expire(lease.job_id)
+    lose_two_leases(2)
     registry = LeaseRegistry(threading.Event())
     reclaimer = make_reclaimer(registry)
     assert not reclaim(reclaimer)
@@ -214,8 +218,7 @@ def create_suspects(*queues: str) -> list[Lease]:
     """Reclaim one job per queue name after its second lost lease."""
     for queue in queues:
         new_job(queue=queue)
-    for take in (claim.claim, jobs_reclaim.reclaim):
-        expire(*(lease.job_id for lease in take(worker="gone", limit=len(queues))))
+    lose_two_leases(len(queues))
     return jobs_reclaim.reclaim(worker="stopping", limit=len(queues))
 
 
@@ -282,7 +285,7 @@ def test_manual_retry_ends_isolation() -> None:
 def test_scan_takes_one_statement_while_no_lease_has_expired(clock) -> None:
     new_job(max_attempts=1, queue="reports")
     new_job()
-    claim.claim(worker="owner", limit=2)
+    claim.claim(worker="owner", size=ClaimSize(limit=2))
     reclaimer = make_reclaimer()
     with CaptureQueriesContext(connection) as queries:
         reclaimer.scan_if_due()
@@ -298,7 +301,7 @@ def test_exhausted_job_of_any_queue_fails_after_the_same_grace_period(
     clock, queue, had_outage, grace_seconds
 ) -> None:
     exhausted_id, retryable_id = new_job(max_attempts=1, queue=queue), new_job(queue=queue)
-    claim.claim(worker="gone", limit=2)
+    claim.claim(worker="gone", size=ClaimSize(limit=2))
     expire(exhausted_id, retryable_id)
     operations.pause_queue("paused")
     reclaimer = make_reclaimer(queues=["default", "paused"])
@@ -319,7 +322,7 @@ def test_exhausted_job_of_any_queue_fails_after_the_same_grace_period(
 def test_exhausted_jobs_are_finished_in_batches_without_waiting_for_another_scan(monkeypatch, clock) -> None:
     monkeypatch.setattr("django_pgqueue.worker.reclaimer.EXHAUST_BATCH", 2)
     job_ids = new_jobs(4, max_attempts=1)
-    own, *_ = claim.claim(worker="A", limit=4)
+    own, *_ = claim.claim(worker="A", size=ClaimSize(limit=4))
     expire(*job_ids)
     registry = LeaseRegistry(threading.Event())
     registry.add([make_claimed_job(own)])

@@ -11,6 +11,7 @@ from django.db import connections, transaction
 from django_pgqueue import consumer
 from django_pgqueue.constants import LEASE, FencingMode
 from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs.claim import JobSelection
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
@@ -83,7 +84,7 @@ def stale_writes(lab: ScenarioContext) -> None:
 def lost_claim_commit(lab: ScenarioContext) -> None:
     lab.enqueue("plain")
     with transaction.atomic(using=ALIAS):
-        (first,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
+        (first,) = claim.claim(worker="worker-A", selection=JobSelection(queues=["default"]), using=ALIAS)
         lab.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(first))
         transaction.set_rollback(True, using=ALIAS)
     lab.record.event("the claim is rolled back")
@@ -106,7 +107,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         connections[ALIAS].close()
 
     with transaction.atomic(using=ALIAS):
-        (lease,) = claim.claim(worker="worker-A", queues=["default"], using=ALIAS)
+        (lease,) = claim.claim(worker="worker-A", selection=JobSelection(queues=["default"]), using=ALIAS)
         lab.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(lease))
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
@@ -128,7 +129,9 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
 
 
 def _claim(lab: ScenarioContext, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
-    (claimed,) = claim.claim(worker=f"worker-{letter}", queues=["default"], lease=lease, using=ALIAS)
+    (claimed,) = claim.claim(
+        worker=f"worker-{letter}", selection=JobSelection(queues=["default"]), lease=lease, using=ALIAS
+    )
     lab.record.call(
         f"claim.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _describe_lease(claimed)
     )

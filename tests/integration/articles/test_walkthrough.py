@@ -14,6 +14,7 @@ from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import LeaseLost
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Rejection
 from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
@@ -89,7 +90,7 @@ def test_batch_completion_accepts_only_the_latest_claim_of_a_job():
 def test_claim_updates_only_the_requested_number_of_jobs():
     new_jobs(10)
     for claimed in range(1, 4):
-        assert len(claim.claim(worker="A", limit=2)) == 2
+        assert len(claim.claim(worker="A", size=ClaimSize(limit=2))) == 2
         assert Job.objects.filter(state="running", generation=1, attempts=1).count() == claimed * 2
     assert Job.objects.filter(state="ready", generation=0, attempts=0).count() == 4
 

@@ -9,6 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.db.connections import enable_prepared_statements
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Job
 from tests.integration.plans.explain import explain
 from tests.support.tools import new_job, new_jobs
@@ -63,7 +64,7 @@ def fetch_row(statement):
 def claim_and_complete(limit):
     """Reclaim, claim and complete jobs as the worker loop does. Return the leases."""
     taken = reclaim.reclaim(worker="w", limit=limit) + claim.claim(
-        worker="w", queues=["default"], limit=limit
+        worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=limit)
     )
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in taken], using="default")
@@ -106,7 +107,7 @@ def test_batch_update_query_plan_has_no_nested_loop_join(work, restore_autovacuu
         cursor.execute("UPDATE django_pgqueue_job SET state = 'done', lease_until = NULL")
         cursor.execute("ANALYZE django_pgqueue_job")
     new_jobs(300)
-    claimed = claim.claim(worker="w", limit=300)
+    claimed = claim.claim(worker="w", size=ClaimSize(limit=300))
     completions = [outcomes.AttemptOutcome.done(lease) for lease in claimed]
     works = {
         "complete": lambda: finish.save_outcomes(completions, using="default"),
@@ -124,7 +125,14 @@ def test_prepared_claim_always_uses_generic_plan():
     assert enable_prepared_statements("default")
     for number in range(8):
         new_job()
-        assert len(claim.claim(worker="w", queues=["default"], limit=number + 1)) == 1
+        assert (
+            len(
+                claim.claim(
+                    worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=number + 1)
+                )
+            )
+            == 1
+        )
     assert fetch_row(PLAN_COUNTS_SQL) == (8, 0)
 
 

@@ -15,6 +15,7 @@ from django_pgqueue import consumer, operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs import bulk, claim, enqueue, finish, reclaim, rejections, renew, store
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.jobs.lease import build_lease_sql_params
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import Progress, save_progress
@@ -97,7 +98,7 @@ def nothing() -> None: ...
 
 def claim_jobs(**columns):
     new_jobs(3, **columns)
-    return claim.claim(worker="w", queues=["default"], limit=3)
+    return claim.claim(worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=3))
 
 
 def claim_and_renew():
@@ -215,7 +216,7 @@ def change_jobs():
         operations.reschedule_many(batch, HOUR)
         operations.run_now_many(batch)
         operations.move_many(batch, priority=1)
-        claim.claim(worker="w", queues=["default"], limit=4)
+        claim.claim(worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=4))
         operations.revoke_lease_many(batch)
         operations.cancel_many(batch)
         workflows.cancel_dependents([first], using=DB)

@@ -25,6 +25,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.constants import LEASE
 from django_pgqueue.contrib.celery.revocations import is_revoked, record_revocations
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim, rejections, renew, store
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import (
     build_lease_exclusion_params,
@@ -89,7 +90,10 @@ def big_table(django_db_setup, django_db_blocker):
             cursor.execute("VACUUM (ANALYZE) django_pgqueue_job")
         for number in range(RUNNING // 100):  # Claim in batches, with two heartbeats each.
             batch = claim.claim(
-                worker=f"worker-{number % 20}", limit=100, lease=timedelta(days=1), using=LARGE_DB
+                worker=f"worker-{number % 20}",
+                size=ClaimSize(limit=100),
+                lease=timedelta(days=1),
+                using=LARGE_DB,
             )
             renew.extend_leases(batch, using=LARGE_DB)
             renew.extend_leases(batch, using=LARGE_DB)
@@ -167,7 +171,10 @@ with_and_without_prepare = pytest.mark.parametrize(
 )
 def test_claim_uses_index_of_ready_jobs_and_reads_few_pages(limit, queues, budget, prepared, buffer_counts):
     plan = get_plan(
-        lambda: claim.claim(worker="w", queues=queues, limit=limit, using=LARGE_DB), prepared=prepared
+        lambda: claim.claim(
+            worker="w", selection=JobSelection(queues=queues), size=ClaimSize(limit=limit), using=LARGE_DB
+        ),
+        prepared=prepared,
     )
     buffer_counts[f"claim {limit} of {queues}"] = plan.buffers
     assert plan.rows == limit
@@ -180,7 +187,12 @@ def test_claim_uses_index_of_ready_jobs_and_reads_few_pages(limit, queues, budge
 def test_large_claim_processes_no_more_rows_per_job_than_a_small_one(prepared):
     def count_rows_per_job(limit):
         plan = get_plan(
-            lambda: claim.claim(worker="w", queues=["default"], limit=limit, free_slots=4, using=LARGE_DB),
+            lambda: claim.claim(
+                worker="w",
+                selection=JobSelection(queues=["default"]),
+                size=ClaimSize(limit=limit, free_slots=4),
+                using=LARGE_DB,
+            ),
             prepared=prepared,
         )
         assert plan.rows == limit
@@ -198,7 +210,10 @@ def test_claim_starts_index_scan_at_position_of_previous_claim(prepared, buffer_
     """Index entries before the position are not scanned."""
     after = {"default": (-30, 400_000)}
     plan = get_plan(
-        lambda: claim.claim(worker="w", queues=["default"], after=after, using=LARGE_DB), prepared=prepared
+        lambda: claim.claim(
+            worker="w", selection=JobSelection(queues=["default"], after=after), using=LARGE_DB
+        ),
+        prepared=prepared,
     )
     buffer_counts["claim 1 after a position"] = plan.buffers
     assert plan.rows == 1
@@ -209,7 +224,9 @@ def test_claim_starts_index_scan_at_position_of_previous_claim(prepared, buffer_
 @with_and_without_prepare
 def test_claim_query_stays_cheap_when_a_task_is_excluded(prepared):
     plan = get_plan(
-        lambda: claim.claim(worker="w", queues=["default"], skip_tasks=["x"], using=LARGE_DB),
+        lambda: claim.claim(
+            worker="w", selection=JobSelection(queues=["default"], skip_tasks=["x"]), using=LARGE_DB
+        ),
         prepared=prepared,
     )
     assert plan.rows == 1
@@ -220,7 +237,10 @@ def test_claim_query_stays_cheap_when_a_task_is_excluded(prepared):
 def test_claim_on_empty_queues_reads_few_pages_per_queue(prepared, buffer_counts):
     queues = [f"empty-{number}" for number in range(10)]
     plan = get_plan(
-        lambda: claim.claim(worker="w", queues=queues, limit=50, using=LARGE_DB), prepared=prepared
+        lambda: claim.claim(
+            worker="w", selection=JobSelection(queues=queues), size=ClaimSize(limit=50), using=LARGE_DB
+        ),
+        prepared=prepared,
     )
     buffer_counts["idle claim of 10 queues"] = plan.buffers
     assert plan.buffers <= 40, plan
@@ -462,7 +482,7 @@ def test_pruning_jobs_avoids_sequential_scan(buffer_counts):
 
 def test_saving_progress_avoids_sequential_scan(buffer_counts):
     """The first progress update enlarges a row, so most rows move to another page and update every index."""
-    batch = claim.claim(worker="w", limit=50, using=LARGE_DB)
+    batch = claim.claim(worker="w", size=ClaimSize(limit=50), using=LARGE_DB)
     plan = get_plan(
         lambda: save_progress([(lease, Progress(0.5, "rows read")) for lease in batch], using=LARGE_DB)
     )
@@ -601,12 +621,23 @@ def test_claim_query_stays_cheap_while_a_long_transaction_blocks_vacuum(buffer_c
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         dump.execute("SELECT count(*) FROM django_pgqueue_failure")
         for _ in range(50):
-            batch = claim.claim(worker="w", queues=["emails"], limit=100, using=LARGE_DB)
+            batch = claim.claim(
+                worker="w",
+                selection=JobSelection(queues=["emails"]),
+                size=ClaimSize(limit=100),
+                using=LARGE_DB,
+            )
             finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in batch], using=LARGE_DB)
         position = max(lease.position for lease in batch)
-        plain = get_plan(lambda: claim.claim(worker="w", queues=["emails"], using=LARGE_DB))
+        plain = get_plan(
+            lambda: claim.claim(worker="w", selection=JobSelection(queues=["emails"]), using=LARGE_DB)
+        )
         hinted = get_plan(
-            lambda: claim.claim(worker="w", queues=["emails"], after={"emails": position}, using=LARGE_DB)
+            lambda: claim.claim(
+                worker="w",
+                selection=JobSelection(queues=["emails"], after={"emails": position}),
+                using=LARGE_DB,
+            )
         )
     buffer_counts["old snapshot, plain"] = plain.buffers
     buffer_counts["old snapshot, hint"] = hinted.buffers

@@ -30,6 +30,7 @@ from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes, renew
 from django_pgqueue.jobs import reclaim as jobs_reclaim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease, LeaseKey
 from django_pgqueue.maintenance import expire
@@ -228,7 +229,9 @@ class JobStateMachine(RuleBasedStateMachine):
     def claim(self, number: int, limit: int) -> None:
         session = self.get_idle_connection(number)
         expected = claimable(list(self.jobs.values()), limit)
-        got = session.do(lambda: jobs_claim.claim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(
+            lambda: jobs_claim.claim(worker=session.name, size=ClaimSize(limit=limit), lease=HOUR)
+        )
         assert [lease.job_id for lease in got] == [
             job.id for job in sorted(expected, key=lambda job: (-job.priority, job.id))
         ]

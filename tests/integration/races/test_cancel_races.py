@@ -8,6 +8,7 @@ from django.db import transaction
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, renew
+from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 from tests.support.tools import (
@@ -31,7 +32,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     replies, claims = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
-        lambda number: claim.claim(worker="A", queues=[f"q{number}"]),
+        lambda number: claim.claim(worker="A", selection=JobSelection(queues=[f"q{number}"])),
     )
     messages = Counter(reply.message for reply in replies)
     assert set(messages) <= {"cancelled", "cancellation requested"}
@@ -51,7 +52,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
 
 def test_cancel_racing_with_completion_never_overwrites_result():
     job_ids = new_jobs(ROUNDS)
-    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", size=ClaimSize(limit=ROUNDS))}
     replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),
@@ -74,7 +75,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
 def test_cancellation_succeeds_while_worker_returns_job_to_queue():
     """Either the release sees the cancellation request, or the released job is cancelled."""
     job_ids = new_jobs(ROUNDS)
-    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", size=ClaimSize(limit=ROUNDS))}
     replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: transitions.cancel(job_ids[number]),

@@ -9,6 +9,7 @@ from django.db.utils import OperationalError
 
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, outcomes, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job, Rejection
 from tests.support.tools import (
@@ -117,7 +118,7 @@ def test_interrupted_claim_transaction_frees_job_for_other_workers(interrupt_sql
 
 def test_concurrent_reclaims_take_each_expired_job_once():
     job_ids = new_jobs(40)
-    claim.claim(worker="A", limit=40)
+    claim.claim(worker="A", size=ClaimSize(limit=40))
     expire(*job_ids)
     batches = run_concurrently(*[lambda: reclaim.reclaim(worker="B", limit=25) for _ in range(3)])
     keys = [lease.key[:2] for batch in batches for lease in batch]
@@ -147,7 +148,7 @@ def test_concurrent_workers_never_claim_the_same_job_at_once():
 
     def work():
         started = []
-        while batch := claim.claim(worker="w", limit=16):
+        while batch := claim.claim(worker="w", size=ClaimSize(limit=16)):
             started += [lease.key[:2] for lease in batch]
             # Release every third job once, so that its generation differs from its attempt count.
             to_release = [item for item in batch if item.job_id % 3 == 0 and item.generation == 1]
@@ -176,8 +177,8 @@ def test_claim_does_not_wait_for_any_row_lock_mode():
         with connection.cursor() as cursor:
             cursor.execute("SET lock_timeout = '1s'")
         try:
-            assert claim.claim(worker="A", limit=4) == []
+            assert claim.claim(worker="A", size=ClaimSize(limit=4)) == []
         finally:
             with connection.cursor() as cursor:
                 cursor.execute("RESET lock_timeout")
-    assert len(claim.claim(worker="A", limit=4)) == 4
+    assert len(claim.claim(worker="A", size=ClaimSize(limit=4))) == 4

@@ -8,6 +8,7 @@ from django.db import transaction
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject.lab.waiting import until
 from tests.support.tools import (
@@ -132,7 +133,7 @@ def test_concurrent_completions_with_same_lease_apply_once(lease, commit):
 def test_locked_row_does_not_block_batch_completion():
     """The locked job is reported as busy, and its outcome is accepted on the next try."""
     job_ids = new_jobs(3)
-    batch = [outcomes.AttemptOutcome.done(item) for item in claim.claim(worker="A", limit=3)]
+    batch = [outcomes.AttemptOutcome.done(item) for item in claim.claim(worker="A", size=ClaimSize(limit=3))]
     with session() as other:
         other.execute(LOCK, [job_ids[1]])
         with transaction.atomic():
@@ -149,7 +150,7 @@ def test_locked_row_does_not_block_batch_completion():
 
 def test_only_new_owner_succeeds_when_both_workers_complete_concurrently():
     job_ids = new_jobs(60)
-    old = claim.claim(worker="A", limit=60)
+    old = claim.claim(worker="A", size=ClaimSize(limit=60))
     expire(*job_ids)
     new = reclaim.reclaim(worker="B", limit=60)
     verdicts = run_concurrently(
@@ -166,7 +167,7 @@ def test_concurrent_completion_and_reclaim_have_one_winner():
     rejected.
     """
     job_ids = new_jobs(100)
-    leases = claim.claim(worker="A", limit=100)
+    leases = claim.claim(worker="A", size=ClaimSize(limit=100))
     expire(*job_ids)
 
     def reclaim_all():

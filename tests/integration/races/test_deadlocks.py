@@ -11,6 +11,7 @@ from django.db.utils import DatabaseError
 from django_pgqueue import consumer
 from django_pgqueue.db.errors import get_sqlstate, retry_on_conflict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
@@ -45,7 +46,7 @@ def retry_after_winner(work, committed):
 def test_deadlocked_queue_transactions_are_retried_and_apply_once():
     """Each transaction fails its own job and then cancels the other's job. PostgreSQL aborts one of them."""
     new_jobs(2)
-    one, two = claim.claim(worker="A", limit=2)
+    one, two = claim.claim(worker="A", size=ClaimSize(limit=2))
     barrier, committed, runs = threading.Barrier(2), threading.Event(), []
 
     def fail_own_then_cancel_the_other(own, other):
@@ -80,7 +81,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
 def test_deadlock_on_application_rows_is_retried_atomically():
     """Locks on application tables can deadlock even when the queue's own locking is correct."""
     new_jobs(2)
-    one, two = claim.claim(worker="A", limit=2)
+    one, two = claim.claim(worker="A", size=ClaimSize(limit=2))
     orders = [Order.objects.create(number=str(number), amount=1) for number in range(2)]
     barrier, committed, runs = threading.Barrier(2), threading.Event(), []
 
@@ -113,7 +114,7 @@ def test_deadlock_on_application_rows_is_retried_atomically():
 def test_batches_in_opposite_orders_do_not_deadlock():
     """Both batches lock their rows in ID order."""
     new_jobs(30)
-    leases = claim.claim(worker="A", limit=30)
+    leases = claim.claim(worker="A", size=ClaimSize(limit=30))
 
     def renew_and_release(batch):
         def work():
@@ -147,10 +148,10 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
         return run
 
     def claim_and_abandon(number):
-        claim.claim(worker="A", limit=30, lease=timedelta(milliseconds=1))
+        claim.claim(worker="A", size=ClaimSize(limit=30), lease=timedelta(milliseconds=1))
 
     def claim_and_fail(number):
-        for item in claim.claim(worker="B", limit=5):
+        for item in claim.claim(worker="B", size=ClaimSize(limit=5)):
             consumer.fail(item, ValueError(), delay=timedelta(milliseconds=1))
 
     def operate(number):

@@ -9,6 +9,7 @@ import pytest
 from django_pgqueue import consumer, operations
 from django_pgqueue.constants import UNFINISHED_STATES, Verdict
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
@@ -23,7 +24,7 @@ ROUNDS = 30
 
 def test_concurrent_revocation_and_completion_have_one_winner() -> None:
     job_ids = new_jobs(ROUNDS, max_attempts=3)
-    leases = {lease.job_id: lease for lease in claim.claim(worker="A", limit=ROUNDS)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="A", size=ClaimSize(limit=ROUNDS))}
     replies, verdicts = run_in_lockstep(
         ROUNDS,
         lambda number: operations.revoke_lease(job_ids[number], generation=1),

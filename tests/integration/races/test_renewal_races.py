@@ -6,6 +6,7 @@ from django.db import connection, transaction
 from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Rejection
 from tests.support.tools import (
     DatabaseThread,
@@ -34,7 +35,7 @@ def short_lock_timeout():
 
 def test_lease_renewal_skips_locked_job_and_renews_the_others(short_lock_timeout):
     job_ids = new_jobs(3)
-    leases = claim.claim(worker="A", limit=3)
+    leases = claim.claim(worker="A", size=ClaimSize(limit=3))
     with session() as other:
         other.execute(LOCK, [job_ids[1]])
         reply = renew.renew(leases)

@@ -15,6 +15,7 @@ from django_pgqueue import consumer, operations, task
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim, reclaim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
 from tests.support.tools import DatabaseThread, row, run_concurrently, wait_until_blocked
@@ -82,7 +83,7 @@ def enqueue_batch() -> list[tuple[int, bool]]:
 
 def process_jobs_randomly() -> None:
     """Claim jobs, then randomly complete, fail, release or abandon each one."""
-    for lease in claim.claim(worker="A", limit=2):
+    for lease in claim.claim(worker="A", size=ClaimSize(limit=2)):
         choice = random.randrange(5)
         if choice == 0:
             consumer.complete(lease)

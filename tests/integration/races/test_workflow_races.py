@@ -10,6 +10,7 @@ from django.db import transaction
 
 from django_pgqueue import group, operations, task
 from django_pgqueue.jobs import claim
+from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
@@ -58,7 +59,7 @@ def test_concurrent_prerequisite_completions_unblock_dependent_once() -> None:
     with transaction.atomic():
         for number in range(ROUNDS):
             group(member.s(number), member.s(number)).then(member.s(number)).enqueue()
-    leases = sorted(claim.claim(worker="w", limit=2 * ROUNDS), key=lambda lease: lease.job_id)
+    leases = sorted(claim.claim(worker="w", size=ClaimSize(limit=2 * ROUNDS)), key=lambda lease: lease.job_id)
     assert len(leases) == 2 * ROUNDS
     replies = run_in_lockstep(ROUNDS, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
     assert Counter(map(sum, zip(*replies, strict=True))) == {1: ROUNDS}
@@ -71,7 +72,7 @@ def test_job_cancelled_just_as_its_prerequisites_finish_stays_cancelled() -> Non
     workflows = [
         group(member.s(number), member.s(number)).then(member.s(number)).enqueue() for number in range(rounds)
     ]
-    leases = {lease.job_id: lease for lease in claim.claim(worker="w", limit=2 * rounds)}
+    leases = {lease.job_id: lease for lease in claim.claim(worker="w", size=ClaimSize(limit=2 * rounds))}
     worker_steps = [
         make_worker_step([leases[int(workflow[index].id)] for workflow in workflows]) for index in (0, 1)
     ]
