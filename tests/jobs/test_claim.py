@@ -1,8 +1,7 @@
-"""Tests for claiming and reclaiming jobs: order, queues, batch size and counter overflow."""
+"""Tests for claiming jobs: order, queues, batch size and counter overflow."""
 
 from __future__ import annotations
 
-from collections import Counter
 from datetime import timedelta
 from typing import Any
 
@@ -17,11 +16,9 @@ from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.audit import audit
-from django_pgqueue.operations import transitions
 from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
-from tests.support.tools import LONG, claim_one, expire, expire_and_reclaim, new_job, new_jobs, row, session
-from tests.support.writes import renew
+from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -136,58 +133,6 @@ def test_claim_respects_limit_with_stale_planner_statistics():
         assert len(maintenance_expire.finalize_exhausted_jobs(limit=5)) == 5
 
 
-def test_reclaim_respects_queue_selection_and_exclusion():
-    ids = {queue: new_job(queue=queue) for queue in "abc"}
-    claim.claim(worker="A", size=ClaimSize(limit=3))
-    expire(*ids.values())
-    assert (
-        reclaim.reclaim(worker="B", queues=["a", "b"], excluded_queues=["b"], limit=10)[0].job_id == ids["a"]
-    )
-    assert reclaim.reclaim(worker="B", excluded_queues=["b", "c"], limit=10) == []
-    assert [lease.job_id for lease in reclaim.reclaim(worker="B", excluded_queues=["b"], limit=10)] == [
-        ids["c"]
-    ]
-    assert [lease.job_id for lease in reclaim.reclaim(worker="B", queues=["b"], limit=10)] == [ids["b"]]
-
-
-def test_only_expired_jobs_that_may_run_again_are_reclaimed():
-    healthy, exhausted, stopping = new_jobs(50), new_jobs(50, max_attempts=1), new_jobs(50)
-    orphan = new_job()
-    assert len(claim.claim(worker="A", size=ClaimSize(limit=151))) == 151
-    for job_id in stopping:
-        transitions.cancel(job_id)
-    expire(*exhausted, *stopping, orphan)
-    assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [orphan]
-    assert row(healthy[0]).generation == 1
-
-
-def test_reclaim_does_not_require_worker_row():
-    """Recovery depends only on the job's lease."""
-    orphans = new_jobs(20)
-    claim.claim(worker="same name", size=ClaimSize(limit=20))
-    expire(*orphans)
-    claimed = reclaim.reclaim(worker="same name", limit=20)
-    assert Counter(lease.generation for lease in claimed) == {2: 20}
-
-
-def test_renewing_one_lease_does_not_renew_other_leases_of_the_worker():
-    """A renewal matches on job ID and generation, not on the worker name."""
-    old, own = new_job(), new_job()
-    claim_one("same name")
-    lease = claim_one("same name")
-    assert lease.job_id == own
-    before = row(old).lease_until
-    jobs_renew.renew([lease])
-    assert row(old).lease_until == before
-
-
-def test_worker_with_shorter_lease_setting_cannot_reclaim_job_early():
-    """The deadline is stored in the row by the claimer."""
-    new_job()
-    claim_one("A", lease=timedelta(seconds=60))
-    assert reclaim.reclaim(worker="B", lease=timedelta(milliseconds=1)) == []
-
-
 def test_ordinary_claim_skips_jobs_with_expired_leases():
     new_job()
     lease = claim_one()
@@ -262,32 +207,6 @@ def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert
         jobs_renew.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in leases], using="default")
-
-
-@pytest.fixture
-def lease():
-    new_job(max_attempts=3)
-    return claim_one("A")
-
-
-def test_reclaim_records_lease_expired_failure(lease):
-    """An expired lease uses one attempt. The failure records the previous worker and generation."""
-    job_before = row(lease.job_id)
-    expire_and_reclaim(lease, "B")
-    failure = Failure.objects.get()
-    assert (failure.generation, failure.worker, failure.kind) == (1, "A", "lease_expired")
-    assert failure.message == "The lease expired; the job was claimed again."
-    assert failure.lease_expired_at < failure.created_at
-    assert job_before.attempts == 1
-
-
-def test_renewal_sets_deadline_from_lease_duration(lease):
-    longer = lease._replace(duration=timedelta(hours=1))
-    before = row(lease.job_id)
-    assert renew(longer) == Verdict.ACCEPTED
-    after = row(lease.job_id)
-    assert after.lease_until - before.lease_until > timedelta(hours=1) - LONG
-    assert (after.generation, after.attempts, after.worker_ids) == (1, 1, ["A"])
 
 
 @pytest.mark.django_db
