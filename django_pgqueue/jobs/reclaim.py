@@ -1,4 +1,4 @@
-"""Find the jobs whose lease has expired, and claim them again. `worker.reclaimer` calls this module.
+"""Find the jobs whose lease has expired, and claim them again. `worker.loop.reclaimer` calls this module.
 
 A reclaim increments the generation as a claim does. If the previous worker was only paused, its writes are
 rejected from then on.

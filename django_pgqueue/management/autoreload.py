@@ -16,8 +16,8 @@ from pathlib import Path
 from django.template.autoreload import get_template_directories
 from django.utils import autoreload
 
-from ..worker.os_signals import get_handled_signals
 from ..worker.pools.spawn import die_with_parent
+from ..worker.process.os_signals import get_handled_signals
 
 WATCHED_SUFFIXES = (".py", ".mo")
 MIN_POLL_SECONDS = 1.0

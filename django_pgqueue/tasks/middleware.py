@@ -1,6 +1,6 @@
 """`Middleware`, with which a project runs its own code when jobs are enqueued and around each attempt.
 
-The backend calls the enqueue methods, and `worker.executor` calls the attempt methods.
+The backend calls the enqueue methods, and `worker.attempt.executor` calls the attempt methods.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ from ..operations.base import (
     build_wrong_job_state_result,
 )
 from ..tracebacks import FormattedException
-from ..worker.executor import JobExecutor
+from ..worker.attempt.executor import JobExecutor
 from .transactions import ignore_existing_constraint_violations
 from .worker import log_outcome_and_send_signals, run_claimed_job
 

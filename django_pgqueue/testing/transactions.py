@@ -23,7 +23,7 @@ from ..db.connections import (
     use_execute_wrapper,
 )
 from ..jobs.cross_database import is_read_only_sql
-from ..worker.cleanup import close_leaked_atomic_blocks
+from ..worker.attempt.connections import close_leaked_atomic_blocks
 
 # Set on a connection whose transaction already violated a deferred constraint before the job started.
 _SKIP_CONSTRAINTS_ATTR = "pgqueue_skip_constraints"

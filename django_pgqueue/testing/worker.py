@@ -37,8 +37,8 @@ from ..jobs.reporting import (
     send_job_finished_signals,
     should_log_outcome,
 )
-from ..worker.executor import JobExecutor
-from ..worker.failures import build_timeout_outcome
+from ..worker.attempt.executor import JobExecutor
+from ..worker.attempt.failures import build_timeout_outcome
 from ..worker.options import generate_worker_id
 from .transactions import check_deferred_constraints, emulate_autocommit
 

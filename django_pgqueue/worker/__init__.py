@@ -1,1 +1,1 @@
-"""The process that `runworker` starts. Begin reading at `main`, then `loop`, `dispatcher` and `executor`."""
+"""The process that `runworker` starts. Begin reading at `main`, then the packages `loop` and `attempt`."""

@@ -1,6 +1,6 @@
 """`Worker`, which `runworker` creates to start, supervise and stop the pool and the worker's threads.
 
-Jobs are claimed on the thread of `worker.loop` and run in the pool. The heartbeat, maintenance, the reporter,
+Jobs are claimed on the thread of `worker.loop.loop` and run in the pool. The heartbeat, maintenance, the reporter,
 the probes and the watchdog have their own threads. The thread that calls `Worker.run()` only supervises: it
 handles OS signals, closes stuck connections, and enforces the limits on memory, abandoned threads, a blocked
 event loop and leaked connections.
@@ -28,32 +28,32 @@ from ..jobs.claimed_job import ClaimedJob, Phase
 from ..log import get_console_log_levels, log_extra, logger
 from ..signals import SIGNAL_DISPATCHER, send_signal, worker_started, worker_stopped, worker_stopping
 from ..tasks.registry import get_imported_project_modules, task_providers
-from .event_loops import (
+from .attempt.event_loops import (
     BLOCKED_AFTER_SECONDS,
     SharedEventLoop,
     call_and_clear_leaked_loop,
     get_running_async_tasks,
 )
-from .executor import JobExecutor
+from .attempt.executor import JobExecutor
+from .attempt.job_process import run_jobs_in_this_process, send_signals_around
+from .attempt.loader import UnimportableTaskTracker
 from .heartbeat import Heartbeat
-from .job_process import run_jobs_in_this_process, send_signals_around
 from .leases import LeaseRegistry
-from .loader import UnimportableTaskTracker
-from .loop import WorkerLoop
+from .loop.loop import WorkerLoop
 from .maintenance import MaintenanceRunner, build_maintenance_steps
 from .options import PoolKind, WorkerSettings
-from .os_signals import ShutdownSignalHandler
 from .polling import LiveWorkerCounts
-from .pool_leaks import PoolLeakDetector
 from .pools.base import Pool
 from .pools.processes import ProcessPool
 from .pools.spawn import ChildSettings, ProcessRecycleLimits, get_child_initializers, get_process_memory_mb
 from .pools.threads import ThreadPool
-from .probes import MonitoringEndpoints
+from .process.os_signals import ShutdownSignalHandler
+from .process.pool_leaks import PoolLeakDetector
+from .process.probes import MonitoringEndpoints
+from .process.stuck_commits import check_for_stuck_commit, is_stuck_awaiting_commit_reply
+from .process.watchdog import WatchdogClient
 from .reporter import JobOutcomeReporter
 from .service import ServiceThread
-from .stuck_commits import check_for_stuck_commit, is_stuck_awaiting_commit_reply
-from .watchdog import WatchdogClient
 
 EXIT_OK = 0
 EXIT_ERROR = 1

@@ -22,7 +22,7 @@ from django_pgqueue.db.connections import enable_prepared_statements, use_dedica
 from django_pgqueue.db.driver import is_stale_statement_error
 from django_pgqueue.db.errors import is_transaction_conflict, retry_on_conflict
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.worker import failures
+from django_pgqueue.worker.attempt import failures
 from django_pgqueue.worker.main import Worker
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until

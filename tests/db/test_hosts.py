@@ -26,9 +26,9 @@ from django_pgqueue.db.connections import (
 )
 from django_pgqueue.db.errors import first_line_of_error
 from django_pgqueue.db.sessions import ConnectionTracker, configure_worker_connections
-from django_pgqueue.worker.cleanup import ConnectionCleaner
-from django_pgqueue.worker.event_loops import SharedEventLoop, _call_and_close_connections
-from django_pgqueue.worker.executor import JobExecutor, Slot
+from django_pgqueue.worker.attempt.connections import ConnectionCleaner
+from django_pgqueue.worker.attempt.event_loops import SharedEventLoop, _call_and_close_connections
+from django_pgqueue.worker.attempt.executor import JobExecutor, Slot
 from tests.worker.factories import make_claimed_job, make_lease
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]

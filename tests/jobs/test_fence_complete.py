@@ -16,7 +16,7 @@ from django_pgqueue.jobs import fence, reconnect
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs.callbacks import encode_failure_callback
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.worker.executor import JobExecutor
+from django_pgqueue.worker.attempt.executor import JobExecutor
 from testproject.shop.models import Order
 from tests.support.holding import build_claimed_job, build_job_context, disconnect_at_commit
 from tests.support.tools import (

@@ -32,7 +32,7 @@ from tests.support.tools import (
     session,
     wait_until_blocked,
 )
-from tests.worker.test_cleanup_reuse import run
+from tests.worker.attempt.test_connections_reuse import run
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -84,7 +84,7 @@ def test_job_with_one_query_completes_in_five_database_round_trips(
     contexts: list[JobContext], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The round trips are BEGIN, the row lock, the write, the completion and COMMIT."""
-    monkeypatch.setattr("django_pgqueue.worker.cleanup.PING_AFTER_SECONDS", 600)
+    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.PING_AFTER_SECONDS", 600)
     with (tmp_path / "trace").open("w+b") as trace:
 
         def count_round_trips() -> int:

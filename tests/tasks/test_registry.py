@@ -14,7 +14,7 @@ from django_pgqueue.exceptions import INTERRUPTIONS
 from django_pgqueue.jobs.results import JobError, task_result_from_job
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks import registry
-from django_pgqueue.worker.loader import TaskLoader
+from django_pgqueue.worker.attempt.loader import TaskLoader
 from tests.worker.batches import succeed
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 

@@ -16,12 +16,12 @@ from django_pgqueue.conf import Options
 from django_pgqueue.db.notify import THROTTLE_SECONDS
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Worker
-from django_pgqueue.worker.claimer import JobClaimer
+from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.heartbeat import Heartbeat
 from django_pgqueue.worker.leases import LeaseRegistry
-from django_pgqueue.worker.loader import UnimportableTaskTracker
+from django_pgqueue.worker.loop.claimer import JobClaimer
+from django_pgqueue.worker.loop.planning import ClaimAction, ClaimSnapshot, plan_claim
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.planning import ClaimAction, ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import MAX_PAUSE_SECONDS, LiveWorkerCounts
 from tests.integration.processes.tasks import noop
 from tests.support.harness import ProcessHarness
@@ -168,7 +168,7 @@ def test_idle_worker_announces_a_backlog_once_if_it_fills_its_slots(
 ) -> None:
     announced = []
     monkeypatch.setattr(
-        "django_pgqueue.worker.claimer.notify_workers_of_backlog",
+        "django_pgqueue.worker.loop.claimer.notify_workers_of_backlog",
         lambda queue, using: announced.append(queue),
     )
     claimer = make_idle_claimer()

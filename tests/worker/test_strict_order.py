@@ -13,10 +13,10 @@ from django.db import connection, transaction
 
 from django_pgqueue import operations
 from django_pgqueue.policies.queues import ClaimCursor
-from django_pgqueue.worker.claimer import JobClaimer
+from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
-from django_pgqueue.worker.loader import UnimportableTaskTracker
-from django_pgqueue.worker.planning import ClaimAction, ClaimPlan
+from django_pgqueue.worker.loop.claimer import JobClaimer
+from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.databases import build_database_url
@@ -102,12 +102,12 @@ def test_prefetch_does_not_overtake_a_job_that_needs_a_free_slot(claimer, has_li
 def test_later_queues_wait_briefly_for_a_locked_queue_that_has_jobs(claimer, monkeypatch) -> None:
     operations.set_queue_concurrency("urgent", 5)
     new_jobs(5, queue="bulk")
-    monkeypatch.setattr("django_pgqueue.worker.claimer.MAX_CONTENDED_SECONDS", 60)
+    monkeypatch.setattr("django_pgqueue.worker.loop.claimer.MAX_CONTENDED_SECONDS", 60)
     with lock_queues():
         assert claim_queues(claimer, 1) == ["bulk"]
         new_job(queue="urgent")
         assert claim_queues(claimer, 1) == []
-        monkeypatch.setattr("django_pgqueue.worker.claimer.MAX_CONTENDED_SECONDS", 0)
+        monkeypatch.setattr("django_pgqueue.worker.loop.claimer.MAX_CONTENDED_SECONDS", 0)
         assert claim_queues(claimer, 1) == ["bulk"]
     assert claim_queues(claimer, 1) == ["urgent"]
 

@@ -44,8 +44,8 @@ from ...jobs.fence import Completion, atomic_with_job_completion, raise_if_ended
 from ...jobs.store import refuse_retries, replace_headers
 from ...log import log_extra, logger
 from ...models import Job
-from ...worker.failures import log_exception_after_completion
-from ...worker.interrupts import prevent_interruption
+from ...worker.attempt.failures import log_exception_after_completion
+from ...worker.attempt.interrupts import prevent_interruption
 from . import internals
 from .conf import get_backend
 from .fencing import CURRENT_ATTEMPT

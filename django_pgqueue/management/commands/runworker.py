@@ -22,8 +22,8 @@ from ...jobs.results import get_schedule_databases
 from ...log import ConsoleLogLevels, enable_console_logging, log_extra, logger
 from ...tasks.registry import get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
-from ...worker.job_process import import_project
-from ...worker.loader import is_threading_patched_by_gevent
+from ...worker.attempt.job_process import import_project
+from ...worker.attempt.loader import is_threading_patched_by_gevent
 from ...worker.options import PoolKind
 from ..base import (
     BasePgQueueCommand,
@@ -69,8 +69,8 @@ class Command(BasePgQueueCommand):
                 "without a worker during development, set BACKEND in TASKS to "
                 "'django_pgqueue.testing.ImmediateBackend'."
             )
-        from ...worker.os_signals import schedule_forced_exit
-        from ...worker.process_exit import EXIT_TIMEOUT_SECONDS, prepare_exit
+        from ...worker.process.os_signals import schedule_forced_exit
+        from ...worker.process.process_exit import EXIT_TIMEOUT_SECONDS, prepare_exit
         from ..autoreload import WorkerReloader
 
         if options["reload"]:

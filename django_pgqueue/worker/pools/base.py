@@ -1,6 +1,6 @@
 """The `Pool` interface. A pool decides where a job's `Slot` runs, and how a job is stopped.
 
-A pool ends each attempt that it runs by calling `ClaimedJob.end()`, unless `worker.supervisor` has done so first.
+A pool ends each attempt that it runs by calling `ClaimedJob.end()`, unless `worker.loop.supervisor` has done so first.
 """
 
 from __future__ import annotations

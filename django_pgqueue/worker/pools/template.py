@@ -32,7 +32,7 @@ from django.core.cache import caches
 
 from ...db.connections import close_all_connections
 from ...db.sessions import close_connection_pools
-from ..os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
+from ..process.os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
 from . import child
 from .spawn import ChildSettings, detach_child, die_with_parent
 

@@ -23,10 +23,10 @@ from ...exceptions import INTERRUPTIONS, JobCancelled, JobTimeout
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.lease import seconds_since_boot
 from ...log import log_extra, logger
-from ..event_loops import cancel_coroutine
-from ..executor import JobExecutor, Slot
-from ..failures import build_crash_outcome
-from ..interrupts import (
+from ..attempt.event_loops import cancel_coroutine
+from ..attempt.executor import JobExecutor, Slot
+from ..attempt.failures import build_crash_outcome
+from ..attempt.interrupts import (
     interrupt_timed_out_job,
     is_thread_logging,
     raise_in_thread,

@@ -23,11 +23,11 @@ from django_pgqueue.maintenance import expire, promote, prune
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies import limits, queues, schedules, workflows
 from django_pgqueue.tracebacks import FormattedException
-from django_pgqueue.worker.batch import HAS_DUE_JOBS_SQL
 from django_pgqueue.worker.leases import LeaseRegistry
-from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
+from django_pgqueue.worker.loop.idle_exit import HAS_DUE_JOBS_SQL
+from django_pgqueue.worker.loop.listener import CANCEL_REQUESTS_SQL
+from django_pgqueue.worker.loop.reclaimer import ExpiredLeaseReclaimer
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.reclaimer import ExpiredLeaseReclaimer
 from tests.integration.plans.explain import explain_all
 from tests.support.tools import new_jobs
 

@@ -44,7 +44,7 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION, apply_operation, build_cancel_operation
 from django_pgqueue.policies import queues
 from django_pgqueue.tracebacks import FormattedException
-from django_pgqueue.worker.listener import CANCEL_REQUESTS_SQL
+from django_pgqueue.worker.loop.listener import CANCEL_REQUESTS_SQL
 from tests.integration.plans.explain import explain
 from tests.worker.factories import make_lease
 

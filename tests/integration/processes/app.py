@@ -67,17 +67,18 @@ class ProcessesConfig(AppConfig):
         if "handler" in FAULTS:
             logging.getLogger("django_pgqueue").addHandler(RaisingHandler())
         if "runworker" in sys.argv:
-            from django_pgqueue.worker import planning
+            from django_pgqueue.worker.loop import planning
 
             # On a busy machine, a prefetched job could be released while it waits for a slot. That would add
             # a generation that the tests do not expect.
             replace_attribute(planning, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
         if "rare-polls" in FAULTS:
-            from django_pgqueue.worker import reclaimer
+            from django_pgqueue.worker.loop import reclaimer
 
             replace_attribute(reclaimer, "MAX_SCAN_DELAY_SECONDS", 600.0)
         if FAULTS & {"impatient", "patient"}:
-            from django_pgqueue.worker import service, stuck_commits
+            from django_pgqueue.worker import service
+            from django_pgqueue.worker.process import stuck_commits
 
             for module in (service, stuck_commits):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
@@ -110,7 +111,7 @@ class ProcessesConfig(AppConfig):
 
             replace_attribute(maintenance, "FLUSH_SECONDS", 0.2 if "quick-flushes" in FAULTS else 600.0)
         if "late-iteration" in FAULTS:
-            from django_pgqueue.worker.loop import WorkerLoop
+            from django_pgqueue.worker.loop.loop import WorkerLoop
 
             def wait_for_shutdown_timeout(loop):
                 while loop._stopping.is_set() and not loop._graceful_shutdown.has_timed_out:
@@ -118,11 +119,12 @@ class ProcessesConfig(AppConfig):
 
             replace_attribute(WorkerLoop, "_handle_notifications", wait_for_shutdown_timeout)
         if "short-idle-timeout" in FAULTS:
-            from django_pgqueue.worker import cleanup
+            from django_pgqueue.worker.attempt import connections as cleanup
 
             replace_attribute(cleanup, "IDLE_TIMEOUT_SECONDS", 0.5)
         if "short-loop-limits" in FAULTS:
-            from django_pgqueue.worker import event_loops, loop
+            from django_pgqueue.worker.attempt import event_loops
+            from django_pgqueue.worker.loop import loop
             from django_pgqueue.worker.main import Worker
 
             create = Worker.__init__
@@ -184,7 +186,7 @@ def is_gate_open(gate: str) -> bool:
 
 
 def break_thread(name: str) -> None:
-    from django_pgqueue.worker.executor import Slot
+    from django_pgqueue.worker.attempt.executor import Slot
     from django_pgqueue.worker.pools import processes
 
     def fail_after_gate_opens(method: Any) -> Any:

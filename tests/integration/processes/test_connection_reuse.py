@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.worker.cleanup import PING_AFTER_SECONDS
+from django_pgqueue.worker.attempt.connections import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
 from tests.integration.processes.test_half_open_connections import start_proxied_worker
 from tests.support.harness import ProcessHarness

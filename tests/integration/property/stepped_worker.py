@@ -10,12 +10,12 @@ from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.lease import Lease, seconds_since_boot
 from django_pgqueue.policies.limits import LimitUnblocker, get_limit_keys_with_blocked_jobs
 from django_pgqueue.policies.workflows import DependencyResolver
-from django_pgqueue.worker.claimer import JobClaimer
-from django_pgqueue.worker.dispatcher import Dispatcher, DispatchResult
+from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
-from django_pgqueue.worker.loader import UnimportableTaskTracker
+from django_pgqueue.worker.loop.claimer import JobClaimer
+from django_pgqueue.worker.loop.dispatcher import Dispatcher, DispatchResult
+from django_pgqueue.worker.loop.planning import ClaimSnapshot, plan_claim
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.planning import ClaimSnapshot, plan_claim
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
-from django_pgqueue.worker.process_exit import EXIT_TIMEOUT_SECONDS
+from django_pgqueue.worker.process.process_exit import EXIT_TIMEOUT_SECONDS
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.harness import ProcessHarness
 

@@ -15,11 +15,11 @@ from django_pgqueue import task
 from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.worker.event_loops import SharedEventLoop
-from django_pgqueue.worker.executor import JobExecutor
+from django_pgqueue.worker.attempt.event_loops import SharedEventLoop
+from django_pgqueue.worker.attempt.executor import JobExecutor
 from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loop.supervisor import JobSupervisor
 from django_pgqueue.worker.pools.threads import ThreadPool
-from django_pgqueue.worker.supervisor import JobSupervisor
 from testproject.lab.waiting import until
 from tests.worker.factories import make_claimed_job, make_lease
 

@@ -1,0 +1,341 @@
+"""Keep a slot's database connections open between jobs, and clean up after each job.
+
+A slot's thread keeps its Django connections, as a web server's thread does with persistent connections. After a job,
+a connection is kept as it is, reset if the job may have changed its session (see `db.session_state`), or closed. A
+kept connection is checked when a later job first uses it, so a job that runs no query pays nothing. If a job loses a
+changed session, its connection refuses to reopen until the job has ended.
+
+A `ConnectionCleaner` and its connections belong to the slot's thread.
+
+Atomic blocks that a job left open are closed on its thread. Otherwise they could be finalized later on
+another thread, inside an unrelated transaction.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import time
+import traceback
+from math import inf
+from operator import attrgetter, itemgetter
+from typing import Any
+from weakref import WeakSet
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+
+from ...db.connections import (
+    close_all_connections,
+    configure_thread_connections,
+    connection_needs_replacement,
+    force_close_connection,
+    forget_connection,
+)
+from ...db.driver import RawConnection, is_idle_connection_lost, ping
+from ...db.hosts import prefer_last_primary
+from ...db.session_state import Session, SessionLost, get_session, has_tenants
+from ...db.sessions import CURRENT_TRACKER, STALE_PID_KEY, ConnectionTracker
+from ...tracebacks import get_exception_group_members, get_raw_exception_attribute
+
+IDLE_TIMEOUT_SECONDS = 60.0
+# A failover or a firewall can drop a connection without closing its socket. Only a round trip detects that.
+PING_AFTER_SECONDS = 1.0
+PING_TIMEOUT_SECONDS = 2.0
+# A connection opened during a failover may have reached a read-only server. A busy worker must not keep it forever.
+READ_ONLY_MAX_AGE_SECONDS = 5.0
+# Limits idle connections in projects with many databases, such as one per tenant.
+MAX_IDLE_PER_SLOT = 4
+
+# The settings that a job may change to point an alias at another database.
+_get_target = itemgetter("NAME", "HOST", "PORT", "USER", "OPTIONS")
+
+
+class ConnectionCleaner:
+    """Manages the database connections of one slot between its jobs.
+
+    Args:
+        name: The `application_name` of the slot's connections.
+        sessions: The tracker of the slot's connections.
+        reuse: Whether a job may use a connection that an earlier job has used.
+    """
+
+    def __init__(self, *, name: str, sessions: ConnectionTracker, reuse: bool = True) -> None:
+        configure_thread_connections(name, use_pool=reuse)
+        self._sessions = sessions
+        self._persistent = {
+            wrapper.alias: PersistentConnection(wrapper, sessions, reuse=reuse)
+            for wrapper in connections.all()
+            if wrapper.vendor == "postgresql"
+        }
+        self._close_idle_at = inf
+
+    def clean_up_after_job(self) -> None:
+        """Keep, reset or close each database connection that the job has used."""
+        if self._persistent.keys() != connections.settings.keys():
+            self._close_other_connections()
+        for persistent in self._persistent.values():
+            if self._sessions.is_used or persistent.may_be_affected:
+                persistent.clean_up_after_job()
+        # The deadline may be too early, because it is not moved each time that a connection is used.
+        may_keep_more = self._close_idle_at == inf or len(self._persistent) > MAX_IDLE_PER_SLOT
+        if (self._sessions.is_used and may_keep_more) or time.monotonic() >= self._close_idle_at:
+            self.close_idle_connections()
+        self._sessions.is_used = False
+        self._sessions.closed_changes.clear()
+
+    @property
+    def seconds_until_idle_timeout(self) -> float | None:
+        """How long the slot may wait for a job before it calls `close_idle_connections()`. None means forever."""
+        return None if self._close_idle_at == inf else max(self._close_idle_at - time.monotonic(), 0.0)
+
+    def close_idle_connections(self) -> None:
+        """Close the connections that no job has used for a minute, and the oldest ones if there are too many."""
+        kept = [each for each in self._persistent.values() if each.wrapper.connection is not None]
+        kept.sort(key=attrgetter("idle_since"), reverse=True)
+        cutoff = time.monotonic() - IDLE_TIMEOUT_SECONDS
+        while kept and (len(kept) > MAX_IDLE_PER_SLOT or kept[-1].idle_since <= cutoff):
+            force_close_connection(kept.pop().wrapper)
+        self._close_idle_at = kept[-1].idle_since + IDLE_TIMEOUT_SECONDS if kept else inf
+
+    def close(self) -> None:
+        """Close the thread's connections before the thread exits."""
+        close_all_connections()
+
+    def _close_other_connections(self) -> None:
+        """Close the connections that are never kept, such as those to SQLite or to an alias that a job has added."""
+        removed_aliases = self._persistent.keys() - connections.settings.keys()
+        for alias in removed_aliases:
+            force_close_connection(self._persistent.pop(alias).wrapper)
+        for wrapper in connections.all(initialized_only=True):
+            if wrapper.alias not in self._persistent:
+                close_leaked_atomic_blocks()
+                forget_connection(wrapper)
+
+
+class PersistentConnection:
+    """A slot's Django connection to one PostgreSQL database."""
+
+    def __init__(self, wrapper: BaseDatabaseWrapper, sessions: ConnectionTracker, *, reuse: bool) -> None:
+        self._sessions = sessions
+        self._reuse = reuse
+        self._settings = _copy_settings(wrapper.settings_dict)
+        self._target = _get_target(self._settings)
+        self._has_tenants = has_tenants(wrapper)
+        # A third-party backend may remember its session's state, such as the search path, until close() is called.
+        self._backend_allows_reset = self._has_tenants or self._settings["ENGINE"].startswith("django.")
+        self._is_used = False  # By the current job.
+        self._kept_session: Session | None = None  # The session with which the current job started.
+        # The `Session.change` of a session that the current job has lost.
+        self._lost_change: str | None = None
+        self._iterator_cursors: WeakSet[Any] = WeakSet()
+        self.idle_since = time.monotonic()
+        self._attach(wrapper)
+
+    @property
+    def may_be_affected(self) -> bool:
+        """Whether the last job may have used or changed this connection."""
+        return (
+            self._was_used
+            or self._has_tenants
+            or not self._reuse
+            or _get_target(self.wrapper.settings_dict) != self._target
+        )
+
+    @property
+    def _was_used(self) -> bool:
+        # A job can run SQL on a kept psycopg connection without calling Django.
+        return self._is_used or (self._kept_session is not None and self._kept_session.is_used)
+
+    def clean_up_after_job(self) -> None:
+        """Keep, reset or close the connection, so that the next job is unaffected."""
+        if self._was_used:
+            self.idle_since = time.monotonic()
+        self._is_used = True  # The receivers that run after a reset must not cause a check.
+        try:
+            is_clean = self._restore()
+        except Exception:  # A job can break its connection in any way.
+            is_clean = False
+        if not is_clean:
+            self._replace()
+        self._is_used, self._lost_change, self._kept_session = False, None, get_session(self.wrapper)
+        if self._kept_session is not None:
+            self._kept_session.is_used = False
+
+    def _attach(self, wrapper: BaseDatabaseWrapper) -> None:
+        self.wrapper = wrapper
+        if not self._settings["OPTIONS"].get("pool"):
+            # With these, close_old_connections() in a task replaces the connection only if it has stopped working.
+            wrapper.settings_dict.update(CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=True)
+        vars(wrapper).update(
+            ensure_connection=self._ensure_connection,
+            close=self._close,
+            chunked_cursor=self._open_iterator_cursor,
+        )
+
+    # During a job.
+
+    def _ensure_connection(self) -> None:
+        """Open the connection if necessary. Django calls this before each query and transaction."""
+        wrapper = self.wrapper
+        if wrapper.connection is not None:
+            type(wrapper).ensure_connection(wrapper)  # Raises an error on an event loop.
+            if not self._was_used:
+                self._check_kept_connection()
+        self._is_used = True
+        if wrapper.connection is None:
+            self._connect()
+
+    def _connect(self) -> None:
+        wrapper = self.wrapper
+        if self._lost_change is not None:
+            raise SessionLost.build(wrapper.alias, self._lost_change)
+        type(wrapper).ensure_connection(wrapper)
+        if (session := get_session(wrapper)) is not None:
+            session.record_completed_setup()
+
+    def _close(self) -> None:
+        """Close the connection, and remember if a changed session ends with it."""
+        wrapper = self.wrapper
+        if (session := get_session(wrapper)) is not None and session.change is not None:
+            if session.is_lost or wrapper.connection.broken:
+                self._lost_change = session.change
+            else:  # The job may reconnect, but not for a fenced block.
+                self._sessions.closed_changes[wrapper.alias] = session.change
+        type(wrapper).close(wrapper)
+
+    def _check_kept_connection(self) -> None:
+        wrapper, raw, session = self.wrapper, self.wrapper.connection, self._kept_session
+        if session is None:  # The job is calling connect() itself.
+            return
+        # Detached, so that a timeout does not wait for the ping as it would for one of the job's queries.
+        wrapper.connection, is_usable = None, False
+        try:
+            is_usable = self._is_still_usable(raw, session)
+        finally:
+            wrapper.connection = raw
+            if is_usable:
+                self._sessions.is_used = True
+            else:
+                force_close_connection(wrapper)
+
+    def _is_still_usable(self, raw: RawConnection, session: Session) -> bool:
+        settings, now = self._settings, time.monotonic()
+        if _get_target(self.wrapper.settings_dict) != self._target or is_idle_connection_lost(raw):
+            return False
+        age = now - session.opened_at
+        if age >= (settings["CONN_MAX_AGE"] or inf) or (
+            age >= READ_ONLY_MAX_AGE_SECONDS and _is_read_only(raw)
+        ):
+            return False
+        needs_ping = settings["CONN_HEALTH_CHECKS"] or now - self.idle_since >= PING_AFTER_SECONDS
+        return not needs_ping or ping(raw, timeout=PING_TIMEOUT_SECONDS)
+
+    def _open_iterator_cursor(self) -> Any:
+        cursor = type(self.wrapper).chunked_cursor(self.wrapper)
+        self._iterator_cursors.add(cursor)
+        return cursor
+
+    # After a job.
+
+    def _restore(self) -> bool:
+        """Prepare the Django connection for the next job. Return False if it must be replaced instead."""
+        wrapper = self.wrapper
+        if (
+            not self._reuse
+            or connections[wrapper.alias] is not wrapper
+            or _get_target(wrapper.settings_dict) != self._target
+            or connection_needs_replacement(wrapper)
+            # An iterator that outlives its job would close its cursor inside another job's transaction.
+            or (self._iterator_cursors and any(not cursor.closed for cursor in self._iterator_cursors))
+        ):
+            return False
+        wrapper.queries_log.clear()
+        if self._has_tenants:
+            wrapper.set_schema_to_public()  # type: ignore[attr-defined]
+        session = get_session(wrapper)
+        if session is None or not self._can_keep(session):
+            wrapper.close()  # Django's pool resets the connections that return to it.
+        elif session.needs_reset:
+            session.reset(wrapper.connection)
+            wrapper.init_connection_state()
+            connection_created.send(sender=type(wrapper), connection=wrapper)
+            session.record_completed_setup()
+        return True
+
+    def _can_keep(self, session: Session) -> bool:
+        # A transaction pooler sends the reset to any backend, including those that other clients use. Reuse behind a
+        # pooler therefore requires an explicit CONN_MAX_AGE.
+        return (
+            (session.is_direct or self._settings["CONN_MAX_AGE"] != 0)
+            and not self._settings["OPTIONS"].get("pool")
+            and (self._backend_allows_reset or not session.needs_reset)
+            and session.can_be_reset(self.wrapper.connection)
+        )
+
+    def _replace(self) -> None:
+        """Close the connection, and give the thread a new Django connection with the original settings."""
+        close_leaked_atomic_blocks()
+        old, settings = self.wrapper, _copy_settings(self._settings)
+        # The job may already have installed another one.
+        for wrapper in {old, connections[old.alias]}:
+            if (lost_pid := force_close_connection(wrapper)) is not None:
+                settings[STALE_PID_KEY] = lost_pid
+        fresh = connections[old.alias] = type(old)(settings, old.alias)
+        prefer_last_primary(fresh)
+        del vars(old)["ensure_connection"], vars(old)["close"], vars(old)["chunked_cursor"]
+        self._iterator_cursors.clear()
+        self._attach(fresh)
+
+
+def _copy_settings(settings: dict[str, Any]) -> dict[str, Any]:
+    return {**settings, "OPTIONS": {**settings["OPTIONS"]}}
+
+
+def _is_read_only(raw: RawConnection) -> bool:
+    return "on" in map(raw.info.parameter_status, ("in_hot_standby", "default_transaction_read_only"))
+
+
+def _forget_connections_of_parent() -> None:
+    """Make a process that a job has forked open its own connections. Closing the inherited ones would end them."""
+    if CURRENT_TRACKER.get() is None:
+        return
+    for wrapper in connections.all(initialized_only=True):
+        if wrapper.vendor == "postgresql":
+            wrapper.connection = None
+            wrapper.settings_dict["OPTIONS"] = {**wrapper.settings_dict["OPTIONS"], "pool": None}
+
+
+if hasattr(os, "register_at_fork"):  # The test helpers import this module on Windows too.
+    os.register_at_fork(after_in_child=_forget_connections_of_parent)
+
+
+def close_leaked_atomic_blocks() -> None:
+    """Run the garbage collector if a job has left a `transaction.atomic()` block open.
+
+    An unfinished generator can hold such a block open, and collecting the generator closes it.
+    """
+    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        gc.collect()
+
+
+def clear_traceback_locals(error: BaseException) -> None:
+    """Free the local variables that are kept alive by the tracebacks of an exception and its causes.
+
+    One of them may be a generator with an open `atomic()` block. If it were freed later, on another thread,
+    it could roll back an unrelated transaction.
+    """
+    seen: set[int] = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        traceback.clear_frames(get_raw_exception_attribute(current, "__traceback__"))
+        pending += [
+            get_raw_exception_attribute(current, "__cause__"),
+            get_raw_exception_attribute(current, "__context__"),
+        ]
+        pending += get_exception_group_members(current)

@@ -1,0 +1,476 @@
+"""Run the coroutines of async tasks on one event loop per process, so that module-level async clients work.
+
+The job's slot runs the attempt, as it does for a synchronous task, and waits in `async_to_sync()` for the coroutine.
+The coroutine's `sync_to_async()` calls, such as ORM queries, return to the slot's thread and use its connections.
+
+`SharedEventLoop` starts the loop for the first async job. The loop is never replaced, because clients and locks are
+bound to it. If it stays blocked after a job was interrupted, `worker.main` stops the worker.
+`EventLoopThread` owns one asyncio loop and its thread. Only that thread touches asyncio tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from contextvars import Context, copy_context
+from datetime import timedelta
+from functools import partial
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connections
+
+from ...db.connections import discard_all_connections
+from ...db.hosts import prefer_last_primary
+from ...exceptions import Snooze
+from ...jobs.claimed_job import ClaimedJob
+from ...log import CURRENT_JOB, log_extra, logger
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+# After a job is interrupted, the worker stops if the event loop does not respond within this time.
+BLOCKED_AFTER_SECONDS = 30.0
+WAIT_POLL_SECONDS = 0.02
+CANCEL_GRACE_SECONDS = 0.1
+# asyncio.to_thread() gets a thread for each slot and these spare ones, or Python's default number if that is higher.
+SPARE_HELPER_THREADS = 4
+NO_LOOP_DELAY = timedelta(seconds=1)
+
+
+class _ThreadState(threading.local):
+    last_loop: EventLoopThread | None = None  # See forget_shared_loop().
+
+
+_current_thread = _ThreadState()
+_runners: dict[ClaimedJob, CoroutineRunner] = {}  # The jobs whose slot is waiting for a coroutine.
+
+
+def cancel_coroutine(job: ClaimedJob) -> bool:
+    """Cancel the coroutine that the job's slot is waiting for. Return False if there is none."""
+    runner = _runners.get(job)
+    if runner is not None:
+        runner.cancel()
+    return runner is not None
+
+
+def get_running_async_tasks() -> list[str]:
+    """Return the paths of the tasks whose coroutines have started and not finished, in alphabetical order."""
+    return sorted({job.lease.task for job in _runners.copy() if job.has_started_function})
+
+
+class CoroutineRunner:
+    """Runs the coroutines of one attempt from its slot's thread, and lets other threads cancel them.
+
+    Args:
+        job: The running job.
+        event_loop: The process's shared loop. With None, as in tests, asgiref chooses the loop.
+    """
+
+    def __init__(self, job: ClaimedJob, event_loop: SharedEventLoop | None) -> None:
+        self._job = job
+        self._event_loop = event_loop
+        self._loop_thread: EventLoopThread | None = None  # Set while a coroutine is on that loop.
+        # The asyncio tasks of the task's own coroutine, and of the outermost one, which may be a middleware's.
+        self._task: asyncio.Task[Any] | None = None
+        self._outer_task: asyncio.Task[Any] | None = None
+
+    def run_task(self, function: Callable[..., Coroutine[Any, Any, R]], /, *args: Any, **kwargs: Any) -> R:
+        """Like `run()`, for the task's own function."""
+
+        async def await_task() -> R:
+            self._task = asyncio.current_task()
+            try:
+                self._raise_if_stopped()  # Until now, there was nothing to cancel.
+                return await function(*args, **kwargs)
+            finally:
+                self._task = None
+
+        return self.run(await_task)
+
+    def run(self, function: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        """Await `function()` on the event loop, and return its result or raise its exception on this thread."""
+
+        async def start() -> Captured[R]:
+            self._outer_task = self._outer_task or asyncio.current_task()
+            self._job.resume_timeout()
+            return await _await_and_capture(function)
+
+        self._job.pause_timeout()  # Another job may be blocking the loop.
+        try:
+            # A nested call stays on the same loop.
+            if self._event_loop is None or self._loop_thread is not None:
+                return async_to_sync(start)().unwrap()
+            return self._call_with_loop(async_to_sync(start), self._event_loop).unwrap()
+        finally:
+            self._job.resume_timeout()
+
+    def _call_with_loop(self, function: Callable[[], R], event_loop: SharedEventLoop) -> R:
+        try:
+            _runners[self._job] = self
+            self._loop_thread = self._get_loop_thread(event_loop)
+            return self._loop_thread.call_with_loop(function, while_waiting=self._keep_waiting)
+        finally:
+            self._loop_thread = self._outer_task = None
+            _runners.pop(self._job, None)
+
+    def cancel(self) -> None:
+        """Cancel the task's coroutine, or that of a middleware that is awaiting something. Thread-safe."""
+        self._cancel_on_loop(lambda: self._task or self._outer_task, nullcontext())
+
+    def cancel_task_only(self, guard: AbstractContextManager[object]) -> None:
+        """Cancel the task's coroutine while holding `guard`, and leave middleware running. Thread-safe."""
+        self._cancel_on_loop(lambda: self._task, guard)
+
+    def _cancel_on_loop(
+        self, get_task: Callable[[], asyncio.Task[Any] | None], guard: AbstractContextManager[object]
+    ) -> None:
+        def cancel() -> None:
+            with guard:
+                if (task := get_task()) is not None:
+                    task.cancel()
+
+        if (loop_thread := self._loop_thread) is not None:
+            loop_thread.call_soon(cancel)
+            loop_thread.recover_from_interrupted_job(self._job)
+
+    def _get_loop_thread(self, event_loop: SharedEventLoop) -> EventLoopThread:
+        try:
+            return event_loop.get_or_start_thread()
+        except (RuntimeError, OSError) as error:  # The system is out of threads or file descriptors.
+            lease = self._job.lease
+            logger.warning(
+                "Job %s (%s): could not create an event loop (%s). Retrying in %g s.",
+                lease.job_id,
+                lease.task,
+                error,
+                NO_LOOP_DELAY.total_seconds(),
+                extra=log_extra("job_postponed", lease),
+            )
+            raise Snooze(NO_LOOP_DELAY) from error
+
+    def _keep_waiting(self) -> None:
+        self._raise_if_stopped()
+        if self._job.stopping.is_set() and self._loop_thread is not None and self._loop_thread.is_blocked:
+            raise Snooze(timedelta(0))  # Another worker can start the job now.
+
+    def _raise_if_stopped(self) -> None:
+        if self._job.stop_reason is not None or self._job.has_ended:
+            raise asyncio.CancelledError
+
+
+class Captured(NamedTuple, Generic[R]):
+    """A call's result or exception, to pass between threads.
+
+    A Future cannot carry every exception. It treats CancelledError specially, and drops an exception that is falsy.
+    """
+
+    value: R | None = None
+    error: BaseException | None = None
+
+    @classmethod
+    def call(cls, function: Callable[[], R]) -> Captured[R]:
+        """Call `function`, and return its result or exception."""
+        try:
+            return cls(function())
+        except BaseException as error:
+            return cls(error=error)
+
+    def unwrap(self) -> R:
+        """Return the result, or raise the exception."""
+        if self.error is not None:
+            raise self.error
+        return self.value  # type: ignore[return-value]
+
+
+async def _await_and_capture(function: Callable[[], Coroutine[Any, Any, R]]) -> Captured[R]:
+    try:
+        return Captured(await function())
+    except BaseException as error:
+        return Captured(error=error)
+
+
+class SharedEventLoop:
+    """The event loop for the async jobs of one process. It has no thread until a job needs it. Thread-safe.
+
+    `slots` is the number of jobs that the process runs concurrently.
+    """
+
+    def __init__(self, slots: int = 1) -> None:
+        self._slots = slots
+        self._lock = threading.Lock()
+        self._thread: EventLoopThread | None = None
+
+    def get_or_start_thread(self) -> EventLoopThread:
+        """Return the loop's thread, and start it if necessary. Raise RuntimeError or OSError if that fails."""
+        with self._lock:
+            if self._thread is None:
+                self._thread = EventLoopThread(self._slots)
+            return self._thread
+
+    def watch_interrupted_jobs(self) -> None:
+        """Ping the loop while an interrupted job is on it, because the job's cleanup code can block it too."""
+        if self._thread is not None and any(job.stop_reason for job in _runners.copy()):
+            self._thread.ping()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the loop has not responded for BLOCKED_AFTER_SECONDS after a job was interrupted."""
+        return self._thread is not None and self._thread.is_blocked
+
+    def get_stuck_tasks(self, seconds: float) -> list[str]:
+        """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
+        return [] if self._thread is None else self._thread.get_stuck_tasks(seconds)
+
+    def stop(self, timeout: float) -> None:
+        """Cancel all asyncio tasks, and wait up to `timeout` seconds for the loop's thread to exit."""
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread.join(timeout)
+
+
+class EventLoopThread:
+    """An asyncio event loop on a dedicated thread.
+
+    A job cannot terminate the loop, even by calling `loop.stop()` or raising SystemExit. The constructor
+    raises RuntimeError or OSError if the system is out of threads or file descriptors.
+    """
+
+    def __init__(self, slots: int = 1) -> None:
+        self._helper_count = max(slots + SPARE_HELPER_THREADS, min(32, (os.cpu_count() or 1) + 4))
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_task_factory(_create_task)
+        # The unfinished calls of the loop's current and former default executors.
+        self._helper_calls: dict[Future[Any], ClaimedJob | None] = {}
+        self._interrupted_at: dict[ClaimedJob, float] = {}  # Only the loop's thread replaces this dict.
+        self._executor = _ConnectionClosingExecutor(self._helper_count, self._helper_calls)
+        self._loop.set_default_executor(self._executor)
+        self._pinged_at: float | None = None  # Any thread sets this, and the loop's thread clears it.
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._run_event_loop, name="pgqueue-coroutines", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._loop.close()
+            raise
+
+    def call_with_loop(self, function: Callable[[], R], *, while_waiting: Callable[[], object]) -> R:
+        """Call `function` on the current thread, in such a way that `async_to_sync()` inside it uses this loop.
+
+        asgiref uses the loop of an enclosing `sync_to_async()` call. The loop therefore makes such a call, with an
+        executor that hands the work back to the current thread.
+
+        `while_waiting` is called repeatedly while the loop is busy. It may raise an exception to stop waiting.
+        """
+        executor = _HandOverExecutor()
+
+        def call_function() -> tuple[R, Context]:
+            return call_and_clear_leaked_loop(function), copy_context()
+
+        def request_call() -> None:
+            call = sync_to_async(call_function, thread_sensitive=False, executor=executor)  # type: ignore[call-overload]
+            # The hand-over waits for the request to end, because cancelling the request would also cancel the job.
+            self._loop.create_task(call()).add_done_callback(lambda request: executor.hand_over())
+
+        call = None
+        while call is None:  # Another job may have cancelled the request.
+            self._loop.call_soon_threadsafe(request_call)
+            call = executor.wait_for_call(while_waiting)
+        _current_thread.last_loop = self
+        result, context = call()
+        # sync_to_async() called the function in a copy of the context.
+        for variable, value in context.items():
+            variable.set(value)
+        return result  # type: ignore[no-any-return]
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Schedule a call on the loop's thread, from any thread. Do nothing if the loop is closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function, context=Context())
+
+    def recover_from_interrupted_job(self, job: ClaimedJob) -> None:
+        """Keep a job whose coroutine has been cancelled from holding up later jobs.
+
+        The job may be blocking the loop, so start to check that the loop responds. It may also be occupying the
+        default executor's limited threads, so give the loop a new executor.
+        """
+        self.ping()
+        self.call_soon(partial(self._replace_executor, job))
+
+    def ping(self) -> None:
+        """Ask the loop to respond, unless it has yet to answer an earlier ping."""
+        if self._pinged_at is None:
+            self._pinged_at = time.monotonic()
+            self.call_soon(self._answer_ping)
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the loop has answered every ping."""
+        return self._pinged_at is None
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a ping has been unanswered for BLOCKED_AFTER_SECONDS."""
+        pinged_at = self._pinged_at
+        return pinged_at is not None and time.monotonic() - pinged_at > BLOCKED_AFTER_SECONDS
+
+    def get_stuck_tasks(self, seconds: float) -> list[str]:
+        """Return the task paths of jobs that were interrupted `seconds` ago and still have a helper thread."""
+        now, busy = time.monotonic(), set(self._helper_calls.copy().values())
+        interrupted = [job for job, at in self._interrupted_at.items() if now - at >= seconds]
+        return [job.lease.task for job in interrupted if job in busy and job.has_ended]
+
+    def stop(self) -> None:
+        """Cancel all asyncio tasks and stop the loop shortly afterwards."""
+        self.call_soon(self._cancel_tasks_and_stop_loop)
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the loop's thread to exit."""
+        self._thread.join(timeout)
+
+    def _run_event_loop(self) -> None:
+        while not self._is_stopped:  # Restart the loop if a job has stopped it.
+            try:
+                self._loop.run_forever()
+            except BaseException as error:  # For example, SystemExit in a task that a job created.
+                logger.warning(
+                    "A coroutine raised %s on the event loop. The loop continues to run.",
+                    type(error).__name__,
+                    extra=log_extra("event_loop_error"),
+                )
+        self._loop.close()
+
+    def _answer_ping(self) -> None:
+        self._pinged_at = None
+
+    def _replace_executor(self, job: ClaimedJob) -> None:
+        old, self._executor = (
+            self._executor,
+            _ConnectionClosingExecutor(self._helper_count, self._helper_calls),
+        )
+        self._loop.set_default_executor(self._executor)
+        old.shutdown(wait=False)
+        busy = set(self._helper_calls.copy().values())
+        remaining = {each: at for each, at in self._interrupted_at.items() if each in busy}
+        self._interrupted_at = remaining | {job: time.monotonic()}
+
+    def _cancel_tasks_and_stop_loop(self) -> None:
+        pending = asyncio.all_tasks(self._loop)
+        for task in pending:
+            task.cancel()
+        self._loop.call_later(CANCEL_GRACE_SECONDS if pending else 0, self._stop_loop)
+
+    def _stop_loop(self) -> None:
+        self._is_stopped = True
+        self._loop.stop()
+
+
+class _AlwaysStartingTask(asyncio.Task[Any]):
+    """An asyncio task that is not cancelled before its first step. `async_to_sync()` would wait for it forever."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the task now, or after its first step."""
+        coroutine = self.get_coro()
+        if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            self.get_loop().call_soon(self.cancel, msg)
+            return True
+        return super().cancel(msg)
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    # asgiref creates its task in a callback. The tasks that a job's coroutine creates are ordinary ones.
+    task_class = _AlwaysStartingTask if asyncio.current_task(loop) is None else asyncio.Task
+    return task_class(coroutine, loop=loop, **options)
+
+
+class _HandOverExecutor(Executor):
+    """An executor for a single call, which it hands to the thread that waits in `wait_for_call()`."""
+
+    def __init__(self) -> None:
+        self._call: Callable[[], Any] | None = None
+        self._calls: queue.SimpleQueue[Callable[[], Any] | None] = queue.SimpleQueue()
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Keep the call for `hand_over()`, and return a finished future."""
+        self._call = partial(function, *args, **kwargs)
+        future: Future[None] = Future()
+        future.set_result(None)
+        return future
+
+    def hand_over(self) -> None:
+        """Pass the submitted call, if there is one, to the waiting thread."""
+        self._calls.put(self._call)
+
+    def wait_for_call(self, while_waiting: Callable[[], object]) -> Callable[[], Any] | None:
+        """Wait for `hand_over()`, and return the submitted call or None. Call `while_waiting` in the meantime."""
+        while True:
+            with suppress(queue.Empty):
+                return self._calls.get(timeout=WAIT_POLL_SECONDS)
+            while_waiting()
+
+
+def forget_shared_loop(*, only_if_unresponsive: bool) -> None:
+    """Keep `async_to_sync()` in a job's synchronous code off the loop of this thread's previous async job.
+
+    asgiref remembers the loop of the last `sync_to_async()` call that ran on a thread, and ignores a closed loop.
+    """
+    last_loop = _current_thread.last_loop
+    if last_loop is None or (only_if_unresponsive and last_loop.is_responsive):
+        return
+    _current_thread.last_loop = None
+    executor = _HandOverExecutor()
+    with suppress(OSError), closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(sync_to_async(int, thread_sensitive=False, executor=executor)())  # type: ignore[call-overload]
+        executor.hand_over()
+        if (call := executor.wait_for_call(lambda: None)) is not None:
+            call()
+
+
+class _ConnectionClosingExecutor(ThreadPoolExecutor):
+    """The event loop's default executor, for `asyncio.to_thread()`. It closes connections after each call.
+
+    Its threads are shared by many jobs, and one job must not inherit another's connection state.
+    `calls` receives each unfinished call, with the job that made it.
+    """
+
+    def __init__(self, max_workers: int, calls: dict[Future[Any], ClaimedJob | None]) -> None:
+        super().__init__(max_workers, thread_name_prefix="pgqueue-calls")
+        self._calls = calls
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Run `function` on an executor thread, and close its database connections afterwards."""
+        future = super().submit(_call_and_close_connections, function, *args, **kwargs)
+        self._calls[future] = CURRENT_JOB.get()
+        future.add_done_callback(self._calls.pop)
+        return future
+
+
+def _call_and_close_connections(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        for connection in connections.all():
+            prefer_last_primary(connection)
+        return call_and_clear_leaked_loop(function, *args, **kwargs)
+    finally:
+        discard_all_connections()
+
+
+def call_and_clear_leaked_loop(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call a job's synchronous code, and then clear any event loop that it has left running on this thread.
+
+    Playwright's synchronous API marks its loop as running from `start()` until `stop()`. If a task never calls
+    `stop()`, Django rejects every later query on the thread with SynchronousOnlyOperation.
+    """
+    # These functions start with an underscore, but asyncio exports them for other event loops.
+    had_loop = asyncio._get_running_loop() is not None  # As in a browser test that calls run_jobs().
+    try:
+        return function(*args, **kwargs)
+    finally:
+        if not had_loop:
+            asyncio._set_running_loop(None)

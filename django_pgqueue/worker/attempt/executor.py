@@ -1,0 +1,310 @@
+"""Run one attempt of a job. Both pools and the test helpers call `JobExecutor.run()`, for every kind of task.
+
+The attempt runs on the caller's thread. Only the coroutine of an async task runs elsewhere, on the process's event
+loop. The executor catches everything that a task raises.
+
+A process's slots share one `JobExecutor`. The state of an attempt is on its `ClaimedJob` and its `TaskCall`.
+"""
+
+from __future__ import annotations
+
+import os
+from asyncio import CancelledError
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from contextvars import Context, copy_context
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from ...compat import TaskResultStatus
+from ...conf import Options, get_middleware_by_backend, get_store_logs_by_backend
+from ...constants import State
+from ...db.routing import SELECTED_DATABASE
+from ...db.sessions import CURRENT_TRACKER, ConnectionTracker
+from ...exceptions import InvalidPayload
+from ...jobs.attempt_log import watch_log_records
+from ...jobs.claimed_job import ClaimedJob
+from ...jobs.context import JobContext
+from ...jobs.fence import atomic_with_job_completion
+from ...jobs.outcomes import AttemptOutcome
+from ...jobs.reporting import log_permanent_failure, log_retry, send_task_started
+from ...jobs.results import task_result_from_lease
+from ...jobs.rollback_guard import guard_coroutines
+from ...log import CURRENT_JOB
+from ...serialization import decode_result, encode_result
+from ...tasks.base import PgTask
+from ...tasks.middleware import Middleware, RunningAttempt, get_middleware, has_middleware
+from ...tasks.sensitive import is_payload_sensitive
+from .connections import ConnectionCleaner, clear_traceback_locals
+from .event_loops import (
+    Captured,
+    CoroutineRunner,
+    SharedEventLoop,
+    call_and_clear_leaked_loop,
+    forget_shared_loop,
+)
+from .failures import build_outcome_for_exception
+from .interrupts import InterruptScope
+from .loader import LoadedTask, TaskLoader, load_arguments
+
+T = TypeVar("T")
+
+_NO_INTERRUPTION = nullcontext()
+
+
+class JobExecutor:
+    """Runs jobs and returns their outcomes.
+
+    Args:
+        backend: The options of the worker's backend.
+        event_loop: The loop for async tasks. With None, as in tests, asgiref chooses a loop for each job.
+        on_unknown: Called with the task path and the reason when a task cannot be imported.
+        retry_tracebacks: Whether to log the traceback of a failure that will be retried.
+    """
+
+    def __init__(
+        self,
+        backend: Options,
+        *,
+        event_loop: SharedEventLoop | None = None,
+        on_unknown: Callable[[str, str], object] = lambda task, reason: None,
+        retry_tracebacks: bool = False,
+    ) -> None:
+        self.backend = backend
+        self.event_loop = event_loop
+        self._retry_tracebacks = retry_tracebacks
+        self._loader = TaskLoader(backend, on_unknown)
+        # A worker also runs the jobs that other backends put in its queues, and they need their own middleware.
+        self._middleware_by_backend = get_middleware_by_backend()
+        self._store_logs_by_backend = get_store_logs_by_backend()
+
+    def run(self, job: ClaimedJob) -> AttemptOutcome | None:
+        """Run one attempt of a job, and return its outcome for the caller to pass to `job.end()`.
+
+        An exception from the task becomes the outcome. Only the interruption of a terminated job can propagate.
+
+        Return None if there is nothing to save, for example because the worker has lost the job's lease and
+        that is already recorded.
+
+        The job runs in a new `contextvars` context, so its language, time zone and context variables do not
+        affect later jobs.
+        """
+        return Context().run(call_and_clear_leaked_loop, self._run_attempt, job)
+
+    def _run_attempt(self, job: ClaimedJob) -> AttemptOutcome | None:
+        if job.is_cancel_requested or not job.is_lease_valid:
+            return AttemptOutcome.released(job.lease)
+        if job.has_missed_start_deadline:
+            return AttemptOutcome.expired(job.lease)
+        CURRENT_JOB.set(job)
+        CURRENT_TRACKER.set(job.connections)
+        SELECTED_DATABASE.set(job.using)
+        call = TaskCall(job, self)
+        try:
+            loaded = self._loader.load_task(job)
+            if not job.start(self._loader.get_options(loaded, job.lease)):
+                return AttemptOutcome.released(job.lease)
+            if self._should_store_log(loaded, job):
+                watch_log_records()
+                job.start_log()
+            forget_shared_loop(only_if_unresponsive=loaded.is_async)
+            args, kwargs = _load_arguments_and_report_start(loaded, job)
+            return call.run(loaded, args, kwargs, self._get_middleware(loaded, job))
+        except BaseException as error:  # SystemExit and CancelledError must not stop the worker.
+            return call.variables.run(self._handle_exception, call, error)
+
+    def _should_store_log(self, loaded: LoadedTask, job: ClaimedJob) -> bool:
+        task, lease = loaded.task, job.lease
+        if not self._store_logs_by_backend.get(lease.backend, self.backend.store_logs):
+            return False
+        if isinstance(task, PgTask):
+            return not task.handles_sensitive_values(lease)
+        return not is_payload_sensitive(lease.payload)
+
+    def _get_middleware(self, loaded: LoadedTask, job: ClaimedJob) -> Sequence[Middleware]:
+        paths = self._middleware_by_backend.get(job.lease.backend, self.backend.middleware)
+        return get_middleware(paths, loaded.task) if has_middleware(paths, loaded.task) else ()
+
+    def _handle_exception(self, call: TaskCall, error: BaseException) -> AttemptOutcome | None:
+        outcome = call.get_outcome_for_exception(error)
+        if outcome is not None and self._log_failure_with_traceback(outcome, call.job):
+            outcome = outcome._replace(is_logged=True)
+        clear_traceback_locals(error)
+        return outcome
+
+    def _log_failure_with_traceback(self, outcome: AttemptOutcome, job: ClaimedJob) -> bool:
+        """Log the job's failure if the log record includes a traceback, and return whether it was logged.
+
+        Such a record is written here, where the exception still has its local variables, and where the context that
+        the job gave to a tool like Sentry still applies. The reporter logs all other outcomes once they are saved.
+        """
+        # The outcome may be rejected, and a child process is killed after a timeout before it flushes its log.
+        if job.is_lease_possibly_lost or job.has_ended or job.is_stopped_by_timeout:
+            return False
+        if outcome.state == State.FAILED:
+            log_permanent_failure(outcome)
+        elif outcome.is_retry and self._retry_tracebacks:
+            log_retry(outcome, with_traceback=True)
+        else:
+            return False
+        return True
+
+
+def _load_arguments_and_report_start(loaded: LoadedTask, job: ClaimedJob) -> tuple[list[Any], dict[str, Any]]:
+    """Return the job's arguments and send `task_started`, unless the job must be left for another worker."""
+    try:
+        arguments = load_arguments(loaded.task, job.lease)
+    except InvalidPayload:  # The attempt fails like any other, so receivers expect both of its signals.
+        send_task_started(job.lease, loaded.task)
+        raise
+    send_task_started(job.lease, loaded.task)
+    return arguments
+
+
+def _start_function(job: ClaimedJob, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call the task's function, unless the worker has given up the job. For an async task, this runs on the loop."""
+    if not job.start_function():
+        raise CancelledError  # Not an Exception, which middleware might suppress.
+    return function(*args, **kwargs)
+
+
+class TaskCall:
+    """The call of one job's task, inside its middleware, its interrupt scope and, if requested, its transaction."""
+
+    _variables: Context | None = None
+    _coroutines: CoroutineRunner | None = None
+    _success: AttemptOutcome | None = None
+    _last_error: tuple[BaseException, AttemptOutcome | None] | None = None
+
+    def __init__(self, job: ClaimedJob, executor: JobExecutor) -> None:
+        self.job = job
+        self._executor = executor
+
+    @property
+    def variables(self) -> Context:
+        """The context variables as they were inside the middleware, such as a request ID for log records."""
+        return copy_context() if self._variables is None else self._variables
+
+    def run(
+        self, loaded: LoadedTask, args: list[Any], kwargs: dict[str, Any], middleware: Sequence[Middleware]
+    ) -> AttemptOutcome:
+        """Call the task, and return the outcome of a successful attempt. Exceptions propagate."""
+        if loaded.is_async:
+            self._coroutines = CoroutineRunner(self.job, self._executor.event_loop)
+        if loaded.task.takes_context:
+            args = [self._create_context(loaded), *args]
+        if not middleware:
+            return self._build_success_outcome(self._call_task(loaded, args, kwargs))
+        attempt = RunningAttempt(loaded.task, self._create_context(loaded), self.get_outcome_for_exception)
+
+        def call_task_and_record_result() -> None:
+            value = self._call_task(loaded, args, kwargs)
+            self._success = self._build_success_outcome(value)
+            attempt.result = value if self.job.committed is None else decode_result(self._success.result)
+
+        call = call_task_and_record_result
+        for each in reversed(middleware):
+            call = partial(self._call_in_middleware, each, attempt, call)
+        call()
+        return self._success or self._build_success_outcome(None)  # Middleware has suppressed an exception.
+
+    def get_outcome_for_exception(self, error: BaseException) -> AttemptOutcome | None:
+        """Return the outcome if the attempt raises `error`. It is cached, so that the retry policy runs only once."""
+        if self._last_error is None or self._last_error[0] is not error:
+            self._last_error = error, build_outcome_for_exception(error, self.job, self._executor.backend)
+        return self._last_error[1]
+
+    def _call_in_middleware(
+        self, middleware: Middleware, attempt: RunningAttempt, inner: Callable[[], None]
+    ) -> None:
+        def call_inner() -> None:
+            try:
+                inner()
+            finally:
+                if self._variables is None:  # Keep the innermost values.
+                    self._variables = copy_context()
+
+        async def await_inner() -> None:
+            async with middleware.awrap_attempt(attempt):
+                (await sync_to_async(Captured.call)(call_inner)).unwrap()
+
+        if self._coroutines is not None and type(middleware).awrap_attempt is not Middleware.awrap_attempt:
+            self._coroutines.run(await_inner)
+        else:
+            with middleware.wrap_attempt(attempt):
+                call_inner()
+
+    def _call_task(self, loaded: LoadedTask, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        job, coroutines = self.job, self._coroutines
+        function = partial(_start_function, job, loaded.function)
+        if coroutines is not None:
+            function = partial(coroutines.run_task, function)
+        with InterruptScope(job, coroutines) if job.options.timeout_grace else _NO_INTERRUPTION:
+            if not loaded.is_transactional:
+                return call_and_clear_leaked_loop(function, *args, **kwargs)
+            # The task and its fenced completion share one transaction, which locks the job's row throughout.
+            block = atomic_with_job_completion(job)
+            with block if coroutines is None else guard_coroutines(block, job.using) as completion:
+                completion.result = call_and_clear_leaked_loop(function, *args, **kwargs)
+        return None
+
+    def _create_context(self, loaded: LoadedTask) -> JobContext:
+        job = self.job
+        result = partial(
+            task_result_from_lease,
+            job.lease,
+            status=TaskResultStatus.RUNNING,
+            task=loaded.task,
+            using=job.using,
+        )
+        return JobContext(task_result=result, claimed_job=job)
+
+    def _build_success_outcome(self, value: Any) -> AttemptOutcome:
+        job = self.job
+        if job.committed is not None:
+            return job.build_committed_outcome()
+        result = None if value is None else encode_result(value, extended_types=job.options.extended_types)
+        return AttemptOutcome(job.lease, job.elapsed_seconds, result)
+
+
+class Slot:
+    """Runs jobs one at a time on the current thread, and cleans up its database connections after each job.
+
+    Each thread of the thread pool has a slot, and so does the main thread of each child process. `name` is the
+    `application_name` of the slot's connections.
+    """
+
+    def __init__(self, executor: JobExecutor, *, name: str) -> None:
+        self._executor = executor
+        self._connections = ConnectionTracker()
+        self._cleaner = ConnectionCleaner(
+            name=name, sessions=self._connections, reuse=executor.backend.reuse_connections
+        )
+        self._pid = os.getpid()
+        self.cleanup_error: Exception | None = None  # Once set, this slot must not run more jobs.
+
+    def wait_for(self, queue: SimpleQueue[T]) -> T:
+        """Return the next item of `queue`. While waiting, close the connections that have been idle for too long."""
+        while True:
+            with suppress(Empty):
+                return queue.get(timeout=self._cleaner.seconds_until_idle_timeout)
+            self._cleaner.close_idle_connections()
+
+    def run(self, job: ClaimedJob) -> AttemptOutcome | None:
+        """Run a job and return its outcome. JobTimeout or JobCancelled can propagate if the job is terminated."""
+        job.attach_connections(self._connections)
+        outcome = self._executor.run(job)
+        if os.getpid() != self._pid:
+            os._exit(0)  # The task forked and the fork returned. It must not act as the worker.
+        try:
+            self._cleaner.clean_up_after_job()
+        except Exception as error:
+            self.cleanup_error = error  # The job has finished, so its outcome is still valid.
+        return outcome
+
+    def close(self) -> None:
+        """Close the thread's connections before the thread exits."""
+        self._cleaner.close()

@@ -1,0 +1,232 @@
+"""Turn the exception that ended an attempt into an outcome: a retry, a postponement or a permanent failure.
+
+The executor calls this on the job's thread. The worker loop and the process pool call it for a job that has timed
+out or crashed. A task's exception can run arbitrary code on any attribute access, so nothing here raises.
+
+Only a job that may run again reaches `_postpone_job()`. The other way back to the queue is `AttemptOutcome.released()`,
+which applies the same rule to a started job with `max_attempts=1`.
+"""
+
+from __future__ import annotations
+
+import random
+from asyncio import CancelledError
+from dataclasses import replace
+from datetime import timedelta
+
+from django.db import OperationalError
+
+from ...conf import Options
+from ...constants import EventKind, FailureKind
+from ...db.errors import first_line_of_error, is_connect_failure, is_database_unavailable
+from ...exceptions import (
+    JobCancelled,
+    JobCrashed,
+    JobTimeout,
+    LeaseLost,
+    Retry,
+    Snooze,
+    unwrap_control_exception,
+)
+from ...jobs.claimed_job import ClaimedJob, StopReason
+from ...jobs.lease import Lease
+from ...jobs.outcomes import AT_MOST_ONCE_ADVICE, AttemptOutcome
+from ...log import log_extra, logger
+from ...retry import get_next_retry_delay
+from ...tracebacks import format_exception_as_text, get_loggable_exception, get_raw_exception_attribute
+from .loader import NoMatchingTask, postpone_job_without_matching_task
+
+# A job that cannot open a connection is postponed by a delay in this range, without using an attempt.
+# This applies only until the job has been released MAX_NO_CONNECTION_RELEASES times, for any reason.
+NO_CONNECTION_DELAY_SECONDS = (1.0, 5.0)
+MAX_NO_CONNECTION_RELEASES = 20
+# A random delay keeps the job from conflicting with the same transaction again.
+CONFLICT_DELAY_SECONDS = (0.5, 1.0)
+STILL_RUNNING = "still running at the shutdown timeout"
+
+
+def build_outcome_for_exception(
+    error: BaseException, job: ClaimedJob, backend: Options
+) -> AttemptOutcome | None:
+    """Return the outcome of an attempt that raised `error`, or None if there is nothing to save."""
+    if job.committed is not None:
+        log_exception_after_completion(error, job.lease)
+        return job.build_committed_outcome()
+    if job.has_ended:
+        return None  # The worker has abandoned the task, and has decided the outcome itself.
+    try:
+        outcome = _classify_exception(unwrap_control_exception(error), job, backend)
+    except BaseException:  # Even isinstance() can run the exception's code.
+        return _build_failure(error, job, backend, FailureKind.ERROR)
+    if outcome is not None and outcome.refunds_attempt and not job.has_started_function:
+        outcome = outcome._replace(keeps_expiry=True)
+    return outcome and outcome._replace(seconds=job.elapsed_seconds)
+
+
+def build_timeout_outcome(job: ClaimedJob, backend: Options) -> AttemptOutcome:
+    """Return the outcome of a job that is terminated because of its timeout."""
+    return _build_failure(job.build_timeout_error(), job, backend, FailureKind.TIMEOUT)
+
+
+def build_crash_outcome(job: ClaimedJob, backend: Options, reason: str) -> AttemptOutcome:
+    """Return the outcome of a job whose process or thread died, with `reason` as the error message."""
+    return _build_failure(JobCrashed(reason), job, backend, FailureKind.CRASHED)
+
+
+def build_cancelled_outcome(job: ClaimedJob) -> AttemptOutcome:
+    """Return the outcome of a job that is terminated because it was cancelled."""
+    error = JobCancelled(job.lease.job_id)
+    outcome = AttemptOutcome.failed(
+        job.lease, format_exception_as_text(error), None, FailureKind.CANCELLED, error
+    )
+    return outcome._replace(seconds=job.elapsed_seconds)
+
+
+def end_attempt_at_shutdown(job: ClaimedJob) -> None:
+    """Release a job at the shutdown timeout, or fail it if it must not run again.
+
+    The caller must ensure that the job's function cannot start from now on.
+    """
+    lease, started = job.lease, job.has_started_function
+    outcome = AttemptOutcome.released(lease, started=started, note=STILL_RUNNING if started else "")
+    job.end(outcome._replace(seconds=job.elapsed_seconds))
+
+
+def _classify_exception(error: BaseException, job: ClaimedJob, backend: Options) -> AttemptOutcome | None:
+    lease = job.lease
+    if isinstance(error, LeaseLost) and error.verdict and error.job_id == lease.job_id:
+        return None  # The rejection is already recorded.
+    if isinstance(error, Snooze) and isinstance(getattr(error, "delay", None), timedelta):
+        return AttemptOutcome.snoozed(lease, error.delay)
+    if not job.must_not_run_again:
+        if (outcome := _postpone_job(error, job, backend)) is not None:
+            return outcome
+    elif error is job.conflict or is_connect_failure(error):
+        return _add_at_most_once_advice(_build_failure(error, job, backend, FailureKind.ERROR))
+    has_timed_out = job.options.timeout_grace and (job.is_stopped_by_timeout or job.is_overdue)
+    if isinstance(error, Retry) and has_timed_out:
+        # Retry sets the delay, and its cause is recorded as the failure.
+        if not isinstance(error.__cause__, JobTimeout):
+            error.__cause__ = job.build_timeout_error()
+        return _build_failure(error, job, backend, FailureKind.TIMEOUT)
+    return _build_failure(error, job, backend, _get_failure_kind(error, job))
+
+
+def _postpone_job(error: BaseException, job: ClaimedJob, backend: Options) -> AttemptOutcome | None:
+    """Return the outcome after an error that need not use up an attempt, or None for any other error.
+
+    The outcome is still a failure if the task has been unknown for too long, or if the retry policy demands that.
+    """
+    lease = job.lease
+    if job.stop_reason is StopReason.SHUTDOWN and not job.has_started_function:
+        return AttemptOutcome.released(lease)
+    if _should_wait_for_connection(error, job):
+        # Postponing repeats the function, so it needs the same permission as a retry.
+        if job.has_started_function:
+            failure = _build_failure(error, job, backend, FailureKind.ERROR)
+            if not failure.is_retry:
+                return failure
+        return _postpone_after_connect_failure(error, lease)
+    if isinstance(error, NoMatchingTask):
+        return postpone_job_without_matching_task(
+            error, lease, grace=backend.unknown_task_grace, using=job.using
+        ) or _build_failure(error.cause, job, backend, FailureKind.ERROR, may_retry=False)
+    if error is job.conflict:
+        return _postpone_after_transaction_conflict(error, lease)
+    return None
+
+
+def _add_at_most_once_advice(failure: AttemptOutcome) -> AttemptOutcome:
+    text = failure.error
+    assert text is not None
+    # The admin and the commands show only the start of a long message.
+    first_line, newline, details = text.message.partition("\n")
+    message = f"{first_line}\n{AT_MOST_ONCE_ADVICE}{newline}{details}"
+    return failure._replace(
+        error=replace(text, message=message, traceback=f"{text.traceback}{AT_MOST_ONCE_ADVICE}\n")
+    )
+
+
+def _get_failure_kind(error: BaseException, job: ClaimedJob) -> FailureKind:
+    if isinstance(error, JobCancelled) or (isinstance(error, CancelledError) and job.is_cancel_requested):
+        return FailureKind.CANCELLED
+    if isinstance(error, JobTimeout):
+        return FailureKind.TIMEOUT
+    return FailureKind.CRASHED if isinstance(error, JobCrashed) else FailureKind.ERROR
+
+
+def _build_failure(
+    error: BaseException, job: ClaimedJob, backend: Options, kind: FailureKind, *, may_retry: bool = True
+) -> AttemptOutcome:
+    """Return the outcome of a failed attempt, including the delay before the job is retried."""
+    lease = job.lease
+    delay = get_next_retry_delay(
+        attempt=lease.attempt,
+        max_attempts=lease.max_attempts,
+        exception=error,
+        policies=(job.options.backoff, backend.backoff),
+        no_retry_on=job.options.no_retry_on if may_retry else (BaseException,),
+        # These failures can be handled on the worker's own threads, which a slow backoff function would block.
+        may_call=kind not in (FailureKind.TIMEOUT, FailureKind.CRASHED),
+    )
+    cause = get_raw_exception_attribute(error, "__cause__")
+    if issubclass(type(error), Retry) and cause is not None:
+        error = cause
+    outcome = AttemptOutcome.failed(lease, format_exception_as_text(error), delay, kind, error)
+    return outcome._replace(seconds=job.elapsed_seconds)
+
+
+def log_exception_after_completion(error: BaseException, lease: Lease) -> None:
+    """Log an exception that a task has raised after its `complete()` block committed."""
+    text = format_exception_as_text(error)
+    logger.warning(
+        "Job %s (%s): was already saved as done, but then raised %s: %s",
+        lease.job_id,
+        lease.task,
+        text.exception_class.rpartition(".")[2],
+        first_line_of_error(error),
+        exc_info=get_loggable_exception(error, text),
+        extra=log_extra("raised_after_completion", lease),
+    )
+
+
+def _postpone_after_transaction_conflict(error: BaseException, lease: Lease) -> AttemptOutcome:
+    reason = first_line_of_error(error)
+    logger.info(
+        "Job %s (%s): rolled back in a conflict with another transaction (%s); retrying shortly",
+        lease.job_id,
+        lease.task,
+        reason,
+        extra=log_extra("conflict", lease),
+    )
+    delay = timedelta(seconds=random.uniform(*CONFLICT_DELAY_SECONDS))
+    return AttemptOutcome.postponed(lease, delay, reason, EventKind.CONFLICT)
+
+
+def _should_wait_for_connection(error: BaseException, job: ClaimedJob) -> bool:
+    """Return whether to postpone the job because it has no database connection.
+
+    Once the task's function has started, this applies only if the job could not open its first connection.
+    A job is postponed only a limited number of times, so that a permanent problem is eventually reported as a failure.
+    """
+    if job.connections is None or job.lease.generation - job.lease.attempt >= MAX_NO_CONNECTION_RELEASES:
+        return False
+    if job.has_started_function:
+        return not job.connections.is_used and is_connect_failure(error)
+    return is_connect_failure(error) or (
+        issubclass(type(error), OperationalError) and is_database_unavailable(error)
+    )
+
+
+def _postpone_after_connect_failure(error: BaseException, lease: Lease) -> AttemptOutcome:
+    delay = timedelta(seconds=random.uniform(*NO_CONNECTION_DELAY_SECONDS))
+    reason = f"no database connection available: {first_line_of_error(error)}"
+    logger.warning(
+        "Job %s (%s): %s; released to run again in %.1f s",
+        lease.job_id,
+        lease.task,
+        reason,
+        delay.total_seconds(),
+        extra=log_extra("connection_unavailable", lease),
+    )
+    return AttemptOutcome.postponed(lease, delay, reason)

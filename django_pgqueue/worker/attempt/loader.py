@@ -1,0 +1,292 @@
+"""Find the task of a claimed job, and postpone the job if this process has no task that can run it.
+
+During a deployment, another worker may have matching code. A job is therefore released without using an attempt when
+its task is unknown or does not accept its arguments.
+
+A process's slots share one `TaskLoader`. Its caches need no lock, because a race only repeats a lookup.
+`UnimportableTaskTracker`, which the worker loop reads, has its own lock.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from inspect import iscoroutinefunction
+from typing import Any
+
+from django.db import Error
+from django.db.models import Exists, ExpressionWrapper, F, OuterRef
+from django.db.models.fields import DurationField
+
+from ...compat import Task
+from ...conf import Options
+from ...constants import EventKind, FencingMode
+from ...db.errors import first_line_of_error, is_connect_failure
+from ...exceptions import INTERRUPTIONS
+from ...jobs.claimed_job import AttemptOptions, ClaimedJob
+from ...jobs.lease import Lease
+from ...jobs.outcomes import AttemptOutcome
+from ...jobs.results import copy_task_unvalidated
+from ...log import escape_unprintable, log_extra, logger
+from ...models import Event, Failure, Job
+from ...models.querysets import ClockTimestamp
+from ...tasks.arguments import check_task_arguments
+from ...tasks.base import PgTask
+from ...tasks.registry import describe_import_error, find_task, is_task_path
+
+# Import failures are cached, so that a broken module is not executed again for every job.
+IMPORT_RETRY_SECONDS = 5.0
+MAX_CACHED_IMPORT_FAILURES = 1000
+
+# Bounds on how long this worker stops claiming the jobs of an unknown task.
+UNKNOWN_TASK_MIN_SKIP_SECONDS = 1.0
+UNKNOWN_TASK_MAX_SKIP_SECONDS = 10.0
+MAX_UNKNOWN_TASKS = 1000
+# A claimed job is postponed by a quarter of the time that its task has been unknown, within these bounds.
+UNKNOWN_TASK_MIN_DELAY = timedelta(seconds=1)
+UNKNOWN_TASK_MAX_DELAY = timedelta(minutes=1)
+
+# These events show that a worker was able to import the job's task.
+_STARTED_EVENT_KINDS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.LEASE_REVOKED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadedTask:
+    """An imported task, with the facts that would otherwise be derived again for each of its jobs.
+
+    Attributes:
+        function: The function to call. It skips `Task.call()` unless a subclass overrides that method.
+        options: The options of the jobs that override none with `using()`.
+    """
+
+    task: Task
+    function: Callable[..., Any]
+    options: AttemptOptions
+    is_async: bool
+    is_transactional: bool
+
+
+class TaskLoader:
+    """Imports tasks by their dotted path and caches them.
+
+    Args:
+        backend: The backend's options. Its TIMEOUT also limits how long an import may take.
+        on_unknown: Called with the task path and the reason when a task cannot be imported.
+    """
+
+    def __init__(self, backend: Options, on_unknown: Callable[[str, str], object]) -> None:
+        self._backend = backend
+        self._on_unknown = on_unknown
+        self._tasks: dict[str, LoadedTask] = {}
+        self._import_failures: dict[str, tuple[BaseException, float]] = {}  # The error and its time.
+
+    def load_task(self, job: ClaimedJob) -> LoadedTask:
+        """Return the job's task, and import it if necessary. Raise TaskNotFound if the import fails."""
+        path = job.lease.task
+        loaded = self._tasks.get(path)
+        if loaded is None:
+            timeout = self._backend.timeout
+            job.start_import(AttemptOptions(timeout=timeout.total_seconds() if timeout else None))
+            loaded = self._tasks[path] = self._describe_task(self._import_task(path))
+        return loaded
+
+    def get_options(self, loaded: LoadedTask, lease: Lease) -> AttemptOptions:
+        """Return the options of one job's attempt, including those that were set with `using()`."""
+        task = loaded.task
+        if isinstance(task, PgTask) and (overrides := task.get_execution_overrides(lease)):
+            return self._combine_options(copy_task_unvalidated(task, **overrides))
+        return loaded.options
+
+    def _import_task(self, path: str) -> Task:
+        # The column can contain any text, and no worker can import an invalid path.
+        if not is_task_path(path):
+            raise ImportError(f"{path!r} is not a valid task path")
+        cause, failed_at = self._import_failures.get(path, (None, 0.0))
+        if cause is None or time.monotonic() >= failed_at + IMPORT_RETRY_SECONDS:
+            try:
+                return find_task(path)
+            except BaseException as error:
+                with suppress(BaseException):  # A frozen dataclass, for example, rejects notes.
+                    error.add_note(f"This error occurred while importing the task {path}.")
+                if issubclass(type(error), INTERRUPTIONS) or is_connect_failure(error):
+                    raise
+                cause = error
+            self._import_failures[path] = (cause, time.monotonic())
+            if len(self._import_failures) > MAX_CACHED_IMPORT_FAILURES:
+                self._import_failures.pop(next(iter(self._import_failures)), None)
+        not_found = TaskNotFound(cause, describe_import_error(cause))
+        self._on_unknown(path, not_found.reason)
+        raise not_found
+
+    def _describe_task(self, task: Task) -> LoadedTask:
+        is_async = iscoroutinefunction(task.func)
+        if is_async and is_threading_patched_by_gevent():
+            raise RuntimeError(
+                f"{task.module_path} is async and cannot run under gevent. Start a worker without gevent."
+            )
+        return LoadedTask(
+            task=task,
+            function=task.func if is_async or type(task).call in (Task.call, PgTask.call) else task.call,
+            options=self._combine_options(task),
+            is_async=is_async,
+            is_transactional=isinstance(task, PgTask) and task.transactional,
+        )
+
+    def _combine_options(self, task: Task) -> AttemptOptions:
+        """Return the task's options, with the backend's for those that it does not set."""
+        backend = self._backend
+        fencing = getattr(task, "fencing", None)
+        timeout = getattr(task, "timeout", None) or backend.timeout
+        grace = getattr(task, "timeout_grace", None)
+        return AttemptOptions(
+            lease=getattr(task, "lease", None),
+            fencing=FencingMode(fencing) if fencing in FencingMode.values else backend.fencing,
+            timeout=timeout.total_seconds() if timeout else None,
+            timeout_grace=(backend.timeout_grace if grace is None else grace).total_seconds()
+            if timeout
+            else 0.0,
+            soft_timeout_error=getattr(task, "soft_timeout_error", None),
+            unwinds_before_kill=getattr(task, "unwinds_before_kill", False),
+            backoff=getattr(task, "backoff", None),
+            no_retry_on=getattr(task, "no_retry_on", ()),
+            extended_types=getattr(task, "extended_types", False),
+        )
+
+
+class NoMatchingTask(Exception):
+    """This process has no task that can run the job, but a worker with different code may have one.
+
+    Args:
+        cause: The exception to record if the job fails.
+        reason: A description of the problem in one line.
+    """
+
+    def __init__(self, cause: BaseException, reason: str) -> None:
+        super().__init__()
+        self.__cause__ = self.cause = cause
+        self.reason = reason
+
+
+class TaskNotFound(NoMatchingTask):
+    """Raised when this worker cannot import a job's task. `cause` is the import error."""
+
+
+class ArgumentMismatch(NoMatchingTask):
+    """Raised when this worker's version of a task does not accept the job's arguments."""
+
+
+def load_arguments(task: Task, lease: Lease) -> tuple[list[Any], dict[str, Any]]:
+    """Return the job's `(args, kwargs)`. Raise InvalidPayload, or ArgumentMismatch if the task rejects them."""
+    args, kwargs = lease.arguments()
+    try:
+        check_task_arguments(task, args, kwargs)
+    except TypeError as error:
+        raise ArgumentMismatch(error, f"TypeError: {first_line_of_error(error)}") from error
+    return args, kwargs
+
+
+class UnimportableTaskTracker:
+    """Tracks the tasks that this worker cannot import, so that it temporarily stops claiming their jobs.
+
+    Otherwise a backlog of such jobs would delay all other jobs, and would be kept from workers that can run
+    them. This class is thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pauses: dict[str, tuple[float, float]] = {}  # (end time, duration), oldest first.
+
+    def record(self, task: str, reason: str) -> None:
+        """Record that a task could not be imported, and stop claiming its jobs for a while.
+
+        The pause grows exponentially with repeated failures. The first failure logs a warning.
+        """
+        with self._lock:
+            now, previous = time.monotonic(), self._pauses.get(task)
+            until, pause = previous or (0.0, 0.0)
+            if until > now:
+                return
+            self._pauses.pop(task, None)
+            pause = min(max(2 * pause, UNKNOWN_TASK_MIN_SKIP_SECONDS), UNKNOWN_TASK_MAX_SKIP_SECONDS)
+            self._pauses[task] = now + pause * random.uniform(0.8, 1.2), pause
+            if len(self._pauses) > MAX_UNKNOWN_TASKS:
+                del self._pauses[next(iter(self._pauses))]
+        if previous is None:
+            logger.warning(
+                "The task %s is unknown to this worker, so its jobs are left for other workers: %s",
+                task,
+                reason,
+                extra={**log_extra("unknown_task"), "task": escape_unprintable(task)},
+            )
+
+    def get_skipped_tasks(self) -> list[str]:
+        """Return the dotted paths of tasks that recently failed to import, whose jobs the worker should skip."""
+        if not self._pauses:
+            return []
+        with self._lock:
+            now = time.monotonic()
+            return [task for task, (until, _) in self._pauses.items() if until > now]
+
+
+def postpone_job_without_matching_task(
+    error: NoMatchingTask, lease: Lease, *, grace: timedelta, using: str
+) -> AttemptOutcome | None:
+    """Return an outcome that postpones a job whose task is missing or incompatible on this worker.
+
+    Postponing does not use up an attempt. If the problem has lasted for the duration `grace`, return None so
+    that the job fails instead.
+    """
+    if not grace:
+        return None
+    try:
+        since = _get_time_since_task_became_unknown(lease, using)
+    except Error:  # The check is repeated when the job is next claimed.
+        since = timedelta(0)
+    elapsed = since or timedelta(0)
+    if elapsed >= grace:
+        return None
+    delay = min(max(elapsed / 4, UNKNOWN_TASK_MIN_DELAY), UNKNOWN_TASK_MAX_DELAY) * random.uniform(1, 1.5)
+    outcome = AttemptOutcome.postponed(lease, delay, error.reason, EventKind.UNKNOWN_TASK)
+    if since is not None:
+        return outcome._replace(event=None, note="")  # Only the first postponement is recorded.
+    if isinstance(error, ArgumentMismatch):
+        logger.warning(
+            "Job %s (%s): postponed, because this worker's version of the task rejects its arguments: %s",
+            lease.job_id,
+            lease.task,
+            error.reason,
+            extra=log_extra("argument_mismatch", lease),
+        )
+    return outcome
+
+
+def _get_time_since_task_became_unknown(lease: Lease, using: str) -> timedelta | None:
+    """Return how long workers have been unable to import the job's task.
+
+    Return None if no import failure has been recorded since the job last ran or was retried.
+    """
+    failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
+    age = ExpressionWrapper(ClockTimestamp() - F("created_at"), output_field=DurationField())
+    events = Event.objects.using(using).filter(
+        job_id=lease.job_id,
+        kind__in=[EventKind.UNKNOWN_TASK, EventKind.RETRIED, *_STARTED_EVENT_KINDS],
+        # Ignore the events of an earlier job with the same ID.
+        created_at__gte=Job.objects.filter(pk=lease.job_id).values("enqueued_at"),
+    )
+    newest = events.order_by("-id").values_list("kind", age, Exists(failed_since)).first()
+    if newest is None or newest[0] != EventKind.UNKNOWN_TASK or newest[2]:
+        return None
+    since: timedelta = newest[1]
+    return since
+
+
+def is_threading_patched_by_gevent() -> bool:
+    """Return whether gevent has monkey-patched `threading`, in which case async tasks cannot run."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))

@@ -1,0 +1,177 @@
+"""Decide whether the worker claims jobs, which kind, and how many.
+
+`plan_claim()` makes the whole decision from a `ClaimSnapshot`, and changes nothing. The worker loop takes the snapshot
+and carries out the plan. `Prefetcher` supplies one of the inputs: how many jobs to claim in advance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import NamedTuple
+
+from ...constants import PREFETCH
+from ...jobs.lease import LeaseKey
+from ...jobs.outcomes import AttemptOutcome
+from ..pools.base import Pool
+
+# The longest wait for more outcomes, so that one transaction can save them together and claim the next jobs.
+MAX_GATHER_SECONDS = 0.025
+
+# Prefetch enough jobs to keep every slot busy for this long, which is many times the duration of a claim.
+PREFETCH_SECONDS = 0.05
+# A prefetched job that has waited this long for a slot is released, so that another worker can run it.
+MAX_PREFETCH_WAIT_SECONDS = 0.5
+
+
+class JobWithExpiredLease(NamedTuple):
+    """A job whose lease has expired and that is waiting to be claimed again."""
+
+    key: LeaseKey
+    needs_isolation: bool  # The job has lost two leases, including the expired one.
+    is_last_attempt: bool  # Reclaiming the job starts its last attempt.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimSnapshot:
+    """The facts about a worker that decide its next claim.
+
+    Attributes:
+        slots: How many jobs the worker can run concurrently.
+        free_slots: How many more jobs the pool could start now. Negative if jobs are waiting for a slot.
+        held: The worker's jobs, except those whose outcomes are saved together with this claim.
+        prefetch: How many jobs to claim in advance, judging by the duration of recent jobs.
+        max_prefetch: The `--prefetch` option.
+        remaining_tasks: How many more jobs `--max-tasks` allows, or None without that option.
+        is_stopping: Whether the worker is shutting down.
+        is_prefetch_suspended: Whether the last claim was only a prefetch, and found too few jobs.
+        is_pausing: Whether claims are paused, by `ClaimThrottle` or after an error.
+        expired_job: The next job to reclaim, if there is one.
+    """
+
+    slots: int
+    free_slots: int
+    held: int = 0
+    prefetch: int = 0
+    max_prefetch: int = 0
+    remaining_tasks: int | None = None
+    is_stopping: bool = False
+    is_prefetch_suspended: bool = False
+    is_pausing: bool = False
+    expired_job: JobWithExpiredLease | None = None
+
+
+class ClaimAction(Enum):
+    """What a `ClaimPlan` tells the worker to do."""
+
+    NOTHING = auto()
+    RECLAIM = auto()  # Claim jobs whose lease has expired.
+    CLAIM = auto()  # Claim ready jobs.
+    DEFER = auto()  # Claim ready jobs when the pause ends, or now if the worker itself unblocks some.
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimPlan:
+    """Which jobs to claim, the maximum number, and how many of them can start immediately."""
+
+    action: ClaimAction
+    limit: int = 0
+    free_slots: int = 0
+    snapshot: ClaimSnapshot | None = field(default=None, compare=False)  # The facts that led to the plan.
+
+    def with_unsaved_outcomes(self, count: int) -> ClaimPlan:
+        """Return the plan for a transaction that has failed to save `count` outcomes, whose jobs keep their slots."""
+        if not count or self.snapshot is None:
+            return self
+        # A lock can last for any length of time, and jobs that may be prefetched need not wait for it.
+        return plan_claim(
+            replace(self.snapshot, held=self.snapshot.held + count, is_prefetch_suspended=False)
+        )
+
+
+NO_CLAIM = ClaimPlan(ClaimAction.NOTHING)
+
+
+def plan_claim(worker: ClaimSnapshot) -> ClaimPlan:
+    """Return the worker's next claim."""
+    # To avoid many small claims, wait until a quarter of the prefetched jobs have started. The loop gathers outcomes
+    # until half have started, but must also be able to claim if MAX_GATHER_SECONDS ends that wait a little earlier.
+    if worker.is_stopping or -worker.free_slots > worker.prefetch * 3 / 4:
+        return NO_CLAIM
+
+    # A finished job occupies its slot until its outcome is saved. Otherwise a crash could fail both that job and
+    # the next one.
+    unoccupied = worker.slots - worker.held
+    limit = min(worker.free_slots + worker.prefetch, unoccupied + worker.max_prefetch)
+    if worker.remaining_tasks is not None:
+        limit = min(limit, worker.remaining_tasks)
+    free_slots = max(min(limit, worker.free_slots, unoccupied), 0)
+
+    if worker.expired_job is not None:  # Ready jobs wait, even if the expired job cannot be claimed yet.
+        action = ClaimAction.RECLAIM
+        if worker.expired_job.needs_isolation:
+            limit = free_slots = min(free_slots, 1)
+        elif worker.expired_job.is_last_attempt:
+            limit = free_slots
+    elif worker.is_prefetch_suspended and not free_slots:
+        return NO_CLAIM
+    else:
+        action = ClaimAction.DEFER if worker.is_pausing else ClaimAction.CLAIM
+    return ClaimPlan(action, limit, free_slots, worker) if limit > 0 else NO_CLAIM
+
+
+class Prefetcher:
+    """Estimates how many jobs to claim in advance (prefetch), and watches the jobs that wait for a slot.
+
+    The worker prefetches many jobs when they are very short, and none when they are long. The number grows by
+    at most one per finished job, so that a few short jobs do not cause many long ones to be claimed. It never
+    exceeds `maximum`. Only the worker's main loop uses this class.
+    """
+
+    def __init__(self, pool: Pool, *, slots: int, maximum: int = PREFETCH.default) -> None:
+        self._pool = pool
+        self._slots = slots
+        self._maximum = maximum
+        self._mean: float | None = None
+        self._ceiling = 0
+
+    def record_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
+        """Update the average job duration from the attempts that started. Pass each outcome only once."""
+        durations = [outcome.seconds for outcome in outcomes if outcome.has_started]
+        if not durations:
+            return
+        mean = sum(durations) / len(durations)
+        weight = min(len(durations) / 20, 0.5)
+        self._mean = mean if self._mean is None else self._mean + (mean - self._mean) * weight
+        self._ceiling = min(self._ceiling + len(durations), self._maximum)
+
+    def reset(self) -> None:
+        """Set the number of jobs to claim in advance to zero.
+
+        The number starts to grow again after the worker has finished as many jobs as it can run concurrently.
+        """
+        self._ceiling = -self._slots
+
+    @property
+    def count(self) -> int:
+        """The number of jobs that the worker may claim in addition to those it can start immediately."""
+        if self._mean is None or self._ceiling <= 0:
+            return 0
+        if self._mean * self._ceiling <= PREFETCH_SECONDS * self._slots:
+            return self._ceiling
+        return int(self._slots * PREFETCH_SECONDS / self._mean)
+
+    @property
+    def has_stalled_jobs(self) -> bool:
+        """Whether a prefetched job has waited too long to start."""
+        return self._pool.get_longest_wait_seconds() > MAX_PREFETCH_WAIT_SECONDS
+
+    @property
+    def seconds_until_wakeup(self) -> float | None:
+        """The seconds until the loop should check for stalled jobs, or None if no job is waiting for a slot."""
+        return MAX_PREFETCH_WAIT_SECONDS / 2 if self._pool.free_slots < 0 else None
+
+    def count_outcomes_to_gather(self, held: int) -> int:
+        """Return how many of the worker's `held` jobs can finish before the pool needs more. It may be 0."""
+        return max(held - self._slots - self.count // 2, 0)

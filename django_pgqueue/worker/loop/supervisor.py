@@ -1,0 +1,143 @@
+"""Decide when a claimed job must stop: at its timeout, after a cancellation, or at the shutdown timeout.
+
+This module decides, and the pool carries out the decision. `Pool.interrupt()` asks a task to stop, and the task's own
+slot then ends the attempt. To terminate a job, the supervisor ends the attempt itself and calls `Pool.terminate()`.
+The first call to `ClaimedJob.end()` decides the outcome, unless a `complete()` block has committed.
+
+`JobSupervisor` belongs to the worker loop's thread. It runs no query, so it also works during an outage.
+"""
+
+from __future__ import annotations
+
+import time
+
+from ...conf import Options
+from ...jobs.claimed_job import ClaimedJob, Phase, StopReason
+from ...jobs.outcomes import AttemptOutcome
+from ...log import log_extra, logger
+from ..attempt.failures import build_cancelled_outcome, build_timeout_outcome, end_attempt_at_shutdown
+from ..leases import LeaseRegistry
+from ..pools.base import Pool
+from ..process.stuck_commits import is_stuck_awaiting_commit_reply
+
+# The shortest and longest interval between checks for job timeouts. Each check visits every lease of the worker.
+MIN_TIMEOUT_CHECK_SECONDS = 0.05
+MAX_TIMEOUT_CHECK_SECONDS = 0.25
+
+
+class JobSupervisor:
+    """Stops the jobs in `registry` that must not continue. `backend` supplies the default retry policy."""
+
+    def __init__(self, *, registry: LeaseRegistry, pool: Pool, backend: Options) -> None:
+        self._registry = registry
+        self._pool = pool
+        self._backend = backend
+        self._check_at = 0.0
+        self._has_jobs_with_timeout = False  # As of the latest check.
+
+    @property
+    def seconds_until_wakeup(self) -> float | None:
+        """The seconds until the loop must call `enforce_timeouts()` again, or None if no job has a timeout."""
+        return MAX_TIMEOUT_CHECK_SECONDS if self._has_jobs_with_timeout else None
+
+    def enforce_timeouts(self) -> None:
+        """Interrupt the jobs that have reached their timeout, and terminate those whose grace period has ended.
+
+        A job keeps its lease during the grace period. A commit suspends the timeout.
+        """
+        now = time.monotonic()
+        if now < self._check_at:
+            return
+        self._check_at = now + MIN_TIMEOUT_CHECK_SECONDS
+        jobs = [job for job in self._registry.get_jobs() if job.phase is not Phase.WAITING]
+        self._has_jobs_with_timeout = any(job.options.timeout is not None for job in jobs)
+        for job in jobs:
+            if job.is_overdue:
+                self._stop_overdue_job(job)
+            elif is_stuck_awaiting_commit_reply(job):
+                self._terminate(job, AttemptOutcome.done(job.lease))
+
+    def cancel(self, job: ClaimedJob, *, forced: bool) -> bool:
+        """Act on a request to cancel a job. Return False if the caller must try again shortly."""
+        job.request_stop(StopReason.CANCEL)
+        phase = job.phase
+        if phase in (Phase.COMMITTED, Phase.ENDED):
+            return True
+        if phase is Phase.COMMITTING:
+            return False  # After the commit, the job is either done or can be cancelled.
+        # The row has a cancellation request, so releasing the job cancels it instead of making it ready.
+        if not self._pool.may_start_unnoticed(job) and self._terminate(
+            job, AttemptOutcome.released(job.lease), only_in=Phase.WAITING
+        ):
+            action = "the job had not started and will not run"
+        elif forced or self._pool.terminates_cancelled_jobs:
+            if not self._terminate(job, build_cancelled_outcome(job), only_in=phase):
+                return False  # The job has just moved on, perhaps to a commit.
+            action = "the job was interrupted"
+        elif job.is_cancel_requested and self._pool.interrupt(job):  # Not during the cleanup after a timeout.
+            action = "CancelledError is raised in its coroutine"
+        else:
+            action = "the job will stop at its next check()"
+        lease = job.lease
+        logger.info(
+            "Job %s (%s) is being cancelled: %s",
+            lease.job_id,
+            lease.task,
+            action,
+            extra=log_extra("cancelling", lease),
+        )
+        return True
+
+    def release_unstarted_jobs(self) -> None:
+        """Return the jobs that are waiting for a slot to the queue."""
+        for job in self._pool.take_unstarted_jobs():
+            job.end(AttemptOutcome.released(job.lease))
+
+    def release_running_jobs(self) -> None:
+        """End every remaining attempt at the shutdown timeout, even during a commit.
+
+        Each job is released, except that a started job with `max_attempts=1` fails. This does not interrupt the
+        tasks' functions, which `Pool.stop()` and the process's exit do afterwards. The tasks can no longer begin or
+        commit a fenced block, and the loop aborts those that are open. A commit that is under way keeps its result.
+        """
+        for job in self._registry.get_jobs():
+            # A job that has exceeded its own timeout fails instead, unless that timeout is soft.
+            if job.is_overdue and job.options.soft_timeout_error is None:
+                self._terminate_overdue_job(job)
+            elif job.is_cancel_requested and job.must_not_run_again:
+                # Saving a release would cancel the job, but saving a failure would not.
+                job.end(build_cancelled_outcome(job))
+            job.request_stop(StopReason.SHUTDOWN)
+            if not job.has_started_function and self._pool.may_start_unnoticed(job):
+                # The pool kills the child process, and ends the attempt once it knows whether the task had started.
+                self._pool.terminate(job)
+            else:
+                end_attempt_at_shutdown(job)
+
+    def _stop_overdue_job(self, job: ClaimedJob) -> None:
+        is_new = not job.is_stopped_by_timeout
+        job.request_stop(StopReason.TIMEOUT)
+        if time.monotonic() - job.stop_requested_at >= job.options.timeout_grace:
+            self._terminate_overdue_job(job)
+        elif is_new:
+            self._pool.interrupt(job)
+
+    def _terminate_overdue_job(self, job: ClaimedJob) -> None:
+        job.request_stop(StopReason.TIMEOUT)
+        if (phase := job.phase) is Phase.COMMITTING:
+            return  # The commit began after the job was found overdue.
+        if self._terminate(job, build_timeout_outcome(job, self._backend), only_in=phase) and job.committed:
+            logger.warning(
+                "Job %s (%s): terminated; it was already saved as done but kept running past its timeout of %g s",
+                job.lease.job_id,
+                job.lease.task,
+                job.options.timeout,
+                extra=log_extra("timed_out_after_completion", job.lease),
+            )
+
+    def _terminate(self, job: ClaimedJob, outcome: AttemptOutcome, *, only_in: Phase | None = None) -> bool:
+        """End the attempt and take its slot back. Return False if the attempt could not be ended."""
+        if not job.end(outcome, only_in=only_in):
+            return False
+        self._pool.terminate(job)
+        return True

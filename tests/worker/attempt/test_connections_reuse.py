@@ -1,0 +1,597 @@
+"""Tests that reused connections are reset between jobs and keep their configured settings."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import psycopg
+import pytest
+from django.db import OperationalError, close_old_connections, connection, connections, transaction
+from django.db.backends.signals import connection_created
+from psycopg import sql
+from psycopg.rows import dict_row
+from psycopg.types.numeric import FloatLoader
+
+from django_pgqueue.db.connections import use_dedicated_connection
+from django_pgqueue.db.session_state import SessionLost
+from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
+from django_pgqueue.worker.attempt.connections import ConnectionCleaner
+from testproject.shop.models import Order
+
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+
+Job = Callable[[], Any]
+
+
+def run(*jobs: Job, reuse: bool = True) -> list[Any]:
+    """Run the functions in order on a simulated job thread and return their results."""
+    results: list[Any] = []
+    errors: list[BaseException] = []
+
+    def body() -> None:
+        sessions = ConnectionTracker()
+        CURRENT_TRACKER.set(sessions)
+        cleaner = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions, reuse=reuse)
+        try:
+            for job in jobs:
+                results.append(job())
+                cleaner.clean_up_after_job()
+        except BaseException as error:
+            errors.append(error)
+        finally:
+            cleaner.close()
+
+    with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job"):
+        thread = threading.Thread(target=body)
+        thread.start()
+        thread.join(60)
+        connections.create_connection("default").close_pool()
+    if errors:
+        raise errors[0]
+    return results
+
+
+@pytest.fixture(params=["kept", "pooled"])
+def reuse_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Reuse connections on default settings, or through Django's pool."""
+    configured = connections.settings["default"]
+    if request.param == "kept":
+        monkeypatch.setitem(configured, "CONN_MAX_AGE", 0)
+    else:
+        pool = {"min_size": 1, "max_size": 1}
+        monkeypatch.setitem(configured, "OPTIONS", {**configured["OPTIONS"], "pool": pool})
+    return str(request.param)
+
+
+@pytest.fixture
+def persistent_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Enable persistent connections with CONN_MAX_AGE=None."""
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
+
+
+def fetch_all(statement: str) -> list[tuple[Any, ...]]:
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchall()
+
+
+def get_backend_pid() -> int:
+    return int(fetch_all("SELECT pg_backend_pid()")[0][0])
+
+
+STATE = """
+    SELECT current_setting('search_path'), coalesce(current_setting('app.tenant', true), ''),
+        current_setting('TimeZone'), current_user::text, session_user::text, current_setting('application_name'),
+        current_setting('client_connection_check_interval'), current_setting('default_transaction_isolation'),
+        current_setting('client_encoding'), to_regclass('pg_temp.left_behind')::text,
+        (SELECT count(*) FROM pg_prepared_statements), (SELECT count(*) FROM pg_cursors WHERE is_holdable),
+        (SELECT count(*) FROM pg_listening_channels()),
+        (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())
+"""
+
+
+def get_session_state() -> tuple[Any, ...]:
+    return fetch_all(STATE)[0]
+
+
+def django(statement: Any) -> Job:
+    def job() -> None:
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+
+    return job
+
+
+def make_psycopg_job(statement: str) -> Job:
+    def job() -> None:
+        connection.ensure_connection()
+        with connection.connection.cursor() as cursor:
+            cursor.execute(statement)
+
+    return job
+
+
+FUNCTION = "SELECT set_config('search_path', 'elsewhere', false), set_config('app.tenant', 'acme', false)"
+STATE_CHANGES: dict[str, Job] = {
+    "plain": django("SET search_path TO elsewhere"),
+    "composable": django(sql.SQL("SET search_path TO {}").format(sql.Identifier("elsewhere"))),
+    "bytes": django(b"SET search_path TO elsewhere"),
+    "DO": django("DO $$ BEGIN PERFORM set_config('app.tenant', 'acme', false); END $$"),
+    "a function": django(
+        "CREATE FUNCTION pg_temp.choose() RETURNS void LANGUAGE sql AS"
+        f" $$ {FUNCTION}; SELECT $$; SELECT pg_temp.choose()"
+    ),
+    "raw cursor": make_psycopg_job("SET search_path TO elsewhere"),
+    "kept psycopg connection": lambda: (connection.connection or connection.cursor().connection).execute(
+        FUNCTION
+    ),
+    "time zone": make_psycopg_job("SET TIME ZONE 'Asia/Tokyo'"),
+    "isolation": make_psycopg_job("SET default_transaction_isolation TO serializable"),
+    "encoding": make_psycopg_job("SET client_encoding TO latin1"),
+    "name": make_psycopg_job("SET application_name TO 'somebody else'"),
+    "guard": make_psycopg_job("SET client_connection_check_interval TO 0"),
+    "temporary table": make_psycopg_job("CREATE TEMP TABLE left_behind AS SELECT 1 AS one"),
+    "temporary table by SELECT": make_psycopg_job("SELECT 1 AS one INTO TEMP left_behind"),
+    "advisory lock": make_psycopg_job("SELECT pg_advisory_lock(77)"),
+    "LISTEN": make_psycopg_job("LISTEN something"),
+    "prepared": make_psycopg_job("PREPARE own AS SELECT 1"),
+    "cursor WITH HOLD": make_psycopg_job("DECLARE own CURSOR WITH HOLD FOR SELECT 1"),
+    "role": make_psycopg_job("SET ROLE pg_monitor"),
+    "session authorization": make_psycopg_job("SET SESSION AUTHORIZATION pg_monitor"),
+}
+
+
+@pytest.mark.parametrize("way", STATE_CHANGES)
+def test_session_state_does_not_reach_next_job(reuse_mode: str, way: str) -> None:
+    before, _, after, first, last = run(
+        get_session_state, STATE_CHANGES[way], get_session_state, get_backend_pid, get_backend_pid
+    )
+    assert after == before
+    assert first == last
+
+
+def test_unread_notification_does_not_reach_next_job(reuse_mode: str) -> None:
+    """One notification is already buffered by psycopg, and another arrives during the reset."""
+
+    def listen() -> None:
+        make_psycopg_job("LISTEN something")()
+        make_psycopg_job("NOTIFY something, 'read with a reply'")()
+        with psycopg.connect(**{**connection.get_connection_params(), "cursor_factory": None}) as other:
+            other.execute("NOTIFY something, 'not read at all'")
+
+    def read_state() -> list[Any]:
+        make_psycopg_job("LISTEN something")()
+        return list(connection.connection.notifies(timeout=0.1))
+
+    assert run(listen, read_state)[1] == []
+
+
+def test_session_state_is_reset_behind_pooler(persistent_connections: None) -> None:
+    """The server connection is shared, so the worker does not set client_connection_check_interval."""
+    with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
+        before, *_, after = run(get_session_state, *STATE_CHANGES.values(), get_session_state)
+    assert after == before
+    assert before[6] == "0"
+
+
+def test_connection_is_reused_after_every_kind_of_state_change(reuse_mode: str) -> None:
+    processes = run(*(job for way in STATE_CHANGES.values() for job in (way, get_backend_pid)))[1::2]
+    assert len(set(processes)) == 1
+
+
+def _change(name: str, value: object) -> Job:
+    def job() -> None:
+        connection.ensure_connection()
+        setattr(connection.connection, name, value)
+
+    return job
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("row_factory", dict_row),
+        ("isolation_level", psycopg.IsolationLevel.SERIALIZABLE),
+        ("read_only", True),
+        ("prepare_threshold", 0),
+        ("autocommit", False),
+    ],
+)
+def test_psycopg_attributes_are_reset_between_jobs(reuse_mode: str, name: str, value: object) -> None:
+    def read_state() -> object:
+        connection.ensure_connection()
+        return getattr(connection.connection, name)
+
+    before, _, after = run(read_state, _change(name, value), read_state)
+    assert after == before
+
+
+def test_django_connection_is_replaced_after_job_has_changed_its_database() -> None:
+    def change() -> None:
+        connection.ensure_connection()
+        connection.force_debug_cursor = True
+        connection.execute_wrappers.append(lambda *args: None)
+        connection.settings_dict["NAME"] = "postgres"
+
+    def read_state() -> tuple[Any, ...]:
+        return (
+            connection.force_debug_cursor,
+            len(connection.execute_wrappers),
+            fetch_all("SELECT current_database()"),
+        )
+
+    before, _, after = run(read_state, change, read_state)
+    assert after == before
+
+
+def _enter_pipeline() -> None:
+    connection.ensure_connection()
+    held.append(connection.connection.pipeline())
+    held[-1].__enter__()
+
+
+held: list[Any] = []
+
+
+def test_open_pipeline_does_not_reach_next_job(reuse_mode: str) -> None:
+    def read_status() -> int:
+        connection.ensure_connection()
+        return int(connection.connection.pgconn.pipeline_status)
+
+    assert run(_enter_pipeline, read_status)[1] == 0
+    held.pop().__exit__(psycopg.Error, None, None)
+
+
+def test_leaked_iterator_does_not_break_transaction_of_next_job(
+    reuse_mode: str,
+) -> None:
+    """A freed iterator closes its server-side cursor, which could abort the current transaction."""
+    left = []
+
+    def begin() -> None:
+        Order.objects.bulk_create(Order(number=str(number), amount=1) for number in range(3))
+        left.append(Order.objects.iterator(chunk_size=1))
+        next(left[0])
+
+    def count() -> int:
+        with transaction.atomic():
+            Order.objects.exists()
+            left.clear()
+            return Order.objects.count()
+
+    assert run(begin, count)[1] == 3
+
+
+@pytest.mark.parametrize("opens", [False, True])
+def test_database_that_a_job_selects_does_not_reach_next_job(reuse_mode: str, opens: bool) -> None:
+    def choose_database() -> None:
+        connection.settings_dict["NAME"] = "postgres"
+        if opens:
+            fetch_all("SELECT 1")
+
+    def read_state() -> object:
+        return fetch_all("SELECT current_database()")
+
+    before, _, after = run(read_state, choose_database, read_state)
+    assert after == before
+
+
+@pytest.mark.parametrize("opens", [False, True])
+def test_nothing_reaches_next_job_if_reuse_is_disabled(
+    reuse_mode: str, opens: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def change() -> None:
+        connection.tenant = "acme"
+        if opens:
+            connection.ensure_connection()
+            connection.connection.adapters.register_loader("numeric", FloatLoader)
+            psycopg.ClientCursor(connection.connection).execute("SET search_path TO elsewhere")
+
+    def read_state() -> str:
+        return repr((hasattr(connection, "tenant"), fetch_all("SELECT 1.5"), get_session_state()))
+
+    before, _, after = run(read_state, change, read_state, reuse=False)
+    assert after == before
+    assert caplog.messages == []
+
+
+def test_setting_from_receiver_does_not_reach_next_user_of_pooled_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    configured = connections.settings["default"]
+    monkeypatch.setitem(
+        configured, "OPTIONS", {**configured["OPTIONS"], "pool": {"min_size": 1, "max_size": 1}}
+    )
+    tenants = ["north", None, "south", None]
+
+    def choose_tenant(connection: Any, **kwargs: object) -> None:
+        if tenant := tenants.pop(0):
+            connection.cursor().execute("SELECT set_config('app.tenant', %s, false)", [tenant])
+
+    def read_tenant() -> str:
+        # A directly constructed cursor is not watched, so this query causes no reset.
+        connection.ensure_connection()
+        return psycopg.ClientCursor(connection.connection).execute("SHOW app.tenant").fetchone()[0]
+
+    connection_created.connect(choose_tenant)
+    try:
+        assert run(*[read_tenant] * 4) == ["north", "", "south", ""]
+    finally:
+        connection_created.disconnect(choose_tenant)
+
+
+@pytest.mark.parametrize("has_dedicated_connection", [False, True])
+def test_terminated_connection_is_not_reused(reuse_mode: str, has_dedicated_connection: bool) -> None:
+    processes = []
+    if has_dedicated_connection:  # The thread that starts the worker then has no pool in its settings.
+        use_dedicated_connection("default", name="pgqueue test")
+
+    def use() -> None:
+        processes.append(get_backend_pid())
+
+    def terminate_backend() -> None:
+        with psycopg.connect(**connection.get_connection_params()) as other:
+            other.execute("SELECT pg_terminate_backend(%s, 5000)", [processes[-1]])
+
+    run(use, terminate_backend, use, terminate_backend, use)
+    assert len(set(processes)) == 3
+
+
+# Settings that apply to every job
+
+
+@pytest.fixture
+def receiver() -> Iterator[list[int]]:
+    """Connect a `connection_created` receiver that sets a tenant and schema, and yield its calls."""
+    calls: list[int] = []
+
+    def choose(sender: object, connection: Any, **kwargs: object) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT set_config('search_path', 'pg_catalog', false), set_config('app.tenant', 'a', false)"
+            )
+        calls.append(1)
+
+    connection_created.connect(choose)
+    yield calls
+    connection_created.disconnect(choose)
+
+
+def test_settings_and_connection_created_receivers_apply_to_every_job(
+    reuse_mode: str, receiver: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {
+        **connections.settings["default"]["OPTIONS"],
+        "isolation_level": psycopg.IsolationLevel.REPEATABLE_READ,
+    }
+    role = fetch_all("SELECT current_user::text")[0][0]
+    if reuse_mode == "kept":  # Django's pool never opens a session with a role
+        role = options["assume_role"] = "pg_monitor"
+    monkeypatch.setitem(connections.settings["default"], "OPTIONS", options)
+    monkeypatch.setitem(connections.settings["default"], "TIME_ZONE", "Europe/Berlin")
+
+    def read_state() -> tuple[Any, ...]:
+        return (*get_session_state()[:5], connection.connection.isolation_level, get_backend_pid())
+
+    seen = run(*[read_state] * 20)
+    schema, tenant, zone, user, _, isolation, _ = seen[0]
+    assert (schema, tenant, zone, user) == ("pg_catalog", "a", "Europe/Berlin", role)
+    assert isolation == psycopg.IsolationLevel.REPEATABLE_READ
+    assert len(set(seen)) == 1
+
+
+# Cost of the reset
+
+
+def test_receivers_run_only_for_new_or_reset_session(receiver: list[int]) -> None:
+    def query() -> int:
+        connection.cursor().execute("SELECT 1")
+        return len(receiver)
+
+    assert run(query, query, STATE_CHANGES["plain"], query, query) == [1, 1, None, 2, 2]
+
+
+def test_only_a_changed_session_costs_a_round_trip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Round trips are counted as Query messages in the libpq trace."""
+    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.PING_AFTER_SECONDS", 600)
+    with (tmp_path / "trace").open("w+b") as trace:
+
+        def count_trips() -> int:
+            return (tmp_path / "trace").read_bytes().count(b"\tQuery\t")
+
+        def begin() -> None:
+            connection.ensure_connection()
+            connection.connection.pgconn.trace(trace.fileno())
+
+        jobs = [Order.objects.exists, Order.objects.exists, int, STATE_CHANGES["plain"], Order.objects.exists]
+        counts = run(begin, *(each for job in jobs for each in (job, count_trips)))[2::2]
+    assert counts == [1, 2, 2, 4, 5]
+
+
+# A connection that is lost during a job
+
+
+def terminate_own_backend() -> None:
+    with psycopg.connect(**connection.get_connection_params()) as other:
+        other.execute("SELECT pg_terminate_backend(%s, 5000)", [connection.connection.info.backend_pid])
+
+
+def lose_connection_in_atomic_block() -> None:
+    with suppress(OperationalError), transaction.atomic():
+        terminate_own_backend()
+        Order.objects.exists()
+
+
+def lose_connection_and_close_it() -> None:
+    terminate_own_backend()
+    with suppress(OperationalError):
+        Order.objects.exists()
+    close_old_connections()
+
+
+@pytest.mark.parametrize("lose_connection", [lose_connection_in_atomic_block, lose_connection_and_close_it])
+def test_django_reconnects_during_job_only_if_session_is_unchanged(
+    reuse_mode: str, lose_connection: Job
+) -> None:
+    def reconnect() -> bool:
+        Order.objects.exists()
+        lose_connection()
+        return Order.objects.exists()
+
+    def change_and_reconnect() -> None:
+        django("SET search_path TO elsewhere, public")()
+        with pytest.raises(SessionLost, match="may have changed its session"):
+            reconnect()
+
+    assert run(reconnect, change_and_reconnect, reconnect) == [False, None, False]
+
+
+def test_job_can_query_after_closing_its_changed_session(reuse_mode: str) -> None:
+    def reconnect() -> bool:
+        STATE_CHANGES["plain"]()
+        connection.close()
+        return Order.objects.exists()
+
+    assert run(reconnect) == [False]
+
+
+def test_close_old_connections_replaces_an_unchanged_session_that_the_server_has_closed(
+    reuse_mode: str,
+) -> None:
+    def reconnect() -> bool:
+        Order.objects.exists()
+        terminate_own_backend()
+        close_old_connections()
+        return Order.objects.exists()
+
+    assert run(reconnect) == [False]
+
+
+def test_session_that_is_lost_at_end_of_job_does_not_affect_next_job(reuse_mode: str) -> None:
+    def change_and_disconnect() -> None:
+        STATE_CHANGES["plain"]()
+        terminate_own_backend()
+
+    assert run(change_and_disconnect, Order.objects.exists) == [None, False]
+
+
+def test_receiver_that_is_connected_late_is_part_of_the_setup(reuse_mode: str) -> None:
+    def set_timeout(connection: Any, **kwargs: object) -> None:
+        connection.cursor().execute("SET statement_timeout = '1min'")
+
+    def reconnect() -> object:
+        connection_created.connect(set_timeout)
+        lose_connection_in_atomic_block()
+        return fetch_all("SHOW statement_timeout")
+
+    try:
+        assert run(reconnect) == [[("1min",)]]
+    finally:
+        connection_created.disconnect(set_timeout)
+
+
+# When a connection is not reused
+
+
+def test_connection_behind_pooler_is_not_reused_by_default() -> None:
+    with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
+        assert len(set(run(get_backend_pid, get_backend_pid))) == 2
+
+
+@pytest.mark.parametrize(("max_age", "expected"), [(1e-6, 2), (600, 1)])
+def test_positive_conn_max_age_limits_reuse(
+    monkeypatch: pytest.MonkeyPatch, max_age: float, expected: int
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
+    assert len(set(run(get_backend_pid, get_backend_pid))) == expected
+
+
+def test_read_only_connections_are_replaced_sooner_than_writable_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.READ_ONLY_MAX_AGE_SECONDS", 0)
+    assert len(set(run(get_backend_pid, get_backend_pid))) == 1
+    monkeypatch.setitem(
+        connections.settings["default"]["OPTIONS"], "options", "-c default_transaction_read_only=on"
+    )
+    assert len(set(run(get_backend_pid, get_backend_pid))) == 2
+
+
+def test_job_that_switches_database_does_not_reuse_connection_to_old_database(
+    persistent_connections: None,
+) -> None:
+    def switch() -> object:
+        connection.settings_dict["NAME"] = "postgres"
+        return fetch_all("SELECT current_database()")
+
+    assert run(get_backend_pid, switch)[1] == [("postgres",)]
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_oldest_idle_connection_is_closed_when_too_many_are_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(alias: str) -> Any:
+        connections[alias].ensure_connection()
+        opened.append(connections[alias].connection)
+
+    opened: list[Any] = []
+    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.MAX_IDLE_PER_SLOT", 1)
+    *_, closed = run(
+        lambda: connect("default"), lambda: connect("other"), lambda: [each.closed for each in opened]
+    )
+    assert closed == [True, False]
+    assert opened[1].closed  # When the worker stopped.
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_sqlite_state_does_not_reach_next_job(tmp_path: Path) -> None:
+    def create_temporary_table() -> None:
+        connections["other"].cursor().execute("CREATE TEMP TABLE scratch (n int)")
+
+    sqlite = {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": tmp_path / "db",
+        "OPTIONS": {},
+        "CONN_MAX_AGE": None,
+    }
+    with mock.patch.dict(connections.settings, other={**connections.settings["other"], **sqlite}):
+        # The main thread's wrapper must not identify the alias as PostgreSQL either.
+        original, connections["other"] = connections["other"], connections.create_connection("other")
+        try:
+            run(create_temporary_table, create_temporary_table)
+        finally:
+            connections["other"] = original
+
+
+def test_connection_to_alias_that_a_job_adds_is_closed() -> None:
+    opened: list[Any] = []
+
+    def connect() -> None:
+        connections.settings["added"] = connections.settings["default"]
+        opened.append(connections["added"])
+        opened[0].connect()
+
+    with mock.patch.dict(connections.settings):
+        assert run(connect, lambda: opened[0].connection)[1] is None
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_busy_slot_closes_connection_that_its_jobs_no_longer_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr(
+        "django_pgqueue.worker.attempt.connections.time", SimpleNamespace(monotonic=lambda: now[0])
+    )
+
+    def wait_and_list_open_connections() -> list[str]:
+        now[0] += 40
+        connection.ensure_connection()
+        return [each.alias for each in connections.all() if each.connection is not None]
+
+    _, *seen = run(lambda: connections["other"].ensure_connection(), *[wait_and_list_open_connections] * 3)
+    assert seen == [["default", "other"], ["default", "other"], ["default"]]

@@ -1,0 +1,97 @@
+"""Tests for how the dispatcher handles accepted, rejected and locked outcomes."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from django_pgqueue.conf import Options
+from django_pgqueue.jobs import finish
+from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.models import LimitState
+from django_pgqueue.policies.limits import LimitUnblocker
+from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
+from django_pgqueue.worker.leases import LeaseRegistry
+from django_pgqueue.worker.loop.claimer import JobClaimer
+from django_pgqueue.worker.loop.dispatcher import Dispatcher
+from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan
+from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.polling import LiveWorkerCounts
+from django_pgqueue.worker.reporter import JobOutcomeReporter
+from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
+from tests.worker.factories import make_claimed_job
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class DispatcherHarness:
+    """A Dispatcher and its lease registry, without a running worker."""
+
+    def __init__(self) -> None:
+        reporter = JobOutcomeReporter(name="test")
+        self.registry = LeaseRegistry(threading.Event())
+        self.dispatcher = Dispatcher(
+            using="default",
+            registry=self.registry,
+            claimer=JobClaimer(
+                WorkerSettings(using="default", options=Options()),
+                self.registry,
+                UnimportableTaskTracker(),
+                LiveWorkerCounts(),
+            ),
+            unblockers=[LimitUnblocker(using="default")],
+            reporter=reporter,
+        )
+
+    def make_outcome(self) -> AttemptOutcome:
+        """Create and claim a job, and give the dispatcher a successful outcome for it."""
+        new_job()
+        claimed_job = make_claimed_job(claim_one())
+        self.registry.add([claimed_job])
+        claimed_job.end(AttemptOutcome.done(claimed_job.lease))
+        (outcome,) = self.registry.pop_pending_outcomes()
+        self.dispatcher.add_outcomes([outcome], is_stopping=False)
+        return outcome
+
+
+def test_worker_stops_tracking_lease_after_job_outcome_is_saved() -> None:
+    harness = DispatcherHarness()
+    outcomes = [harness.make_outcome(), harness.make_outcome()]
+    accepted = finish.save_outcomes(outcomes[:1], using="default")
+    assert harness.dispatcher.handle_accepted_outcomes(accepted) == 0
+    assert harness.registry.keys() == [outcomes[1].lease.key]
+
+
+def test_worker_drops_lease_without_retrying_if_job_outcome_is_rejected() -> None:
+    harness = DispatcherHarness()
+    outcome = harness.make_outcome()
+    expire_and_reclaim(outcome.lease)
+    assert not finish.save_outcomes([outcome], using="default")
+    assert harness.dispatcher.handle_unaccepted_outcomes(is_stopping=False) == 0
+    assert (harness.registry.keys(), harness.dispatcher.outcomes) == ([], [])
+
+
+def test_saving_outcome_is_retried_if_job_row_is_locked() -> None:
+    harness = DispatcherHarness()
+    outcome = harness.make_outcome()
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [outcome.lease.job_id])
+        assert not finish.save_outcomes([outcome], using="default")
+        harness.dispatcher.handle_unaccepted_outcomes(is_stopping=False)
+    assert harness.registry.keys() == [outcome.lease.key]
+    assert harness.dispatcher.outcomes == [outcome]
+    assert not harness.registry.pop_pending_outcomes()  # The prefetcher would count the outcome again.
+    assert harness.dispatcher.seconds_until_wakeup is not None
+
+
+def test_deferred_claim_is_made_only_if_the_transaction_unblocks_a_job() -> None:
+    harness, plan = DispatcherHarness(), ClaimPlan(ClaimAction.DEFER, 2, 2)
+    new_job(limit_key="key", limit_concurrency=1)
+    first = claim_one()
+    ready_id = new_job()
+    assert harness.dispatcher.dispatch(plan).leases == []
+    blocked_id = new_job(state="blocked", limit_key="key", limit_concurrency=1)
+    LimitState.objects.create(key="key", concurrency=1)
+    harness.dispatcher.add_outcomes([AttemptOutcome.done(first)], is_stopping=False)
+    assert [lease.job_id for lease in harness.dispatcher.dispatch(plan).leases] == [ready_id, blocked_id]
