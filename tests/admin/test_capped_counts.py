@@ -42,8 +42,9 @@ def cap_counts_at_four(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def time_out_counts() -> Iterator[None]:
+def time_out_counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make PostgreSQL cancel each grouped count that could read any number of jobs."""
+    monkeypatch.setattr(counts, "COUNT_TIMEOUT", timedelta(seconds=2))
 
     def time_out(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
         if "COUNT(*)" in sql and "GROUP BY" in sql and " IN (SELECT" not in sql:

@@ -178,12 +178,12 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     for state in ("failed", "ready", "ready", "ready", "ready", "done"):
         make_job(state)
     others = {"running": "1", "failed": "1", "done": "1"}
-    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "5"}
+    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "5", "All": "7"}
     for filters in ({"queue": "mail", "state": "done"}, {"worker": "box-1:1:a"}):
-        assert get_tab_counts(superuser_client, **filters) == {"running": "1", "unfinished": "1"}
+        assert get_tab_counts(superuser_client, **filters) == {"running": "1", "unfinished": "1", "All": "1"}
     assert get_tab_counts(superuser_client, q="ada") == {}
     monkeypatch.setattr(counts, "MAX_COUNT", 4)
-    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+"}
+    assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+", "All": "4+"}
 
 
 @pytest.mark.nightly

@@ -272,7 +272,8 @@ def test_delete_removes_related_rows_and_skips_running_jobs() -> None:
         Effect.objects.create(job_id=job_id, key="sent", generation=1, result="to Ann")
         Event.objects.create(job_id=job_id, generation=1, kind="retried")
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
-    assert "Would apply delete to 3 jobs" in run_command("delete", "--where", "tenant=42", "--dry-run")
+    preview = run_command("delete", "--where", "tenant=42", "--dry-run")
+    assert "Would apply delete to 2 jobs" in preview and "Would skip 1 job: is running" in preview
     assert Job.objects.count() == 4
     assert "or --all for every job" in get_error(2, "delete")
 

@@ -181,6 +181,7 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
         "pgqueue_job_expires",
         "pgqueue_job_headers",
         "pgqueue_job_awaits_prereqs",
+        "pgqueue_job_unsuccessful",
     }
     columns = {
         name: definition.partition(" USING ")[2].removeprefix("btree ").partition(" WHERE ")[0]
@@ -190,6 +191,7 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
         "pgqueue_job_ready": "(queue, ((- priority)), id)",
         "pgqueue_job_scheduled": "(run_after, id, queue)",
         "pgqueue_job_running": "(id)",
+        "pgqueue_job_unsuccessful": "(state, id, queue)",
         "pgqueue_job_unique_key": "(task, unique_key)",
         "pgqueue_job_blocked": "(limit_key, ((- priority)), id)",
         "pgqueue_job_limited": "(limit_key)",
@@ -199,6 +201,7 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
     }
     for name, state in (("ready", "ready"), ("scheduled", "scheduled"), ("running", "running")):
         assert f"'{state}'" in indexes[f"pgqueue_job_{name}"][1]
+    assert "done" not in indexes["pgqueue_job_unsuccessful"][1]
     assert [name for name, (unique, _, _) in indexes.items() if unique] == ["pgqueue_job_unique_key"]
 
 
