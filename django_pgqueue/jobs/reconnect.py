@@ -85,6 +85,7 @@ def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callabl
 
 
 def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has an open transaction, or has autocommit turned off."""
     raw: Any = connection.connection
     if connection.in_atomic_block or raw is None:
         return connection.in_atomic_block

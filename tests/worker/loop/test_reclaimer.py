@@ -191,12 +191,12 @@ def test_earlier_task_errors_do_not_delay_reclaiming_jobs(clock) -> None:
     assert len(reclaim(reclaimer)) == 3
 
 
-@pytest.mark.django_db(transaction=True)
 def lose_two_leases(job_count: int) -> None:
     expire(*(lease.job_id for lease in claim.claim(worker="gone", size=ClaimSize(limit=job_count))))
     expire(*(lease.job_id for lease in jobs_reclaim.reclaim(worker="gone", limit=job_count)))
 
 
+@pytest.mark.django_db(transaction=True)
 def test_jobs_that_repeatedly_lose_their_lease_are_reclaimed_one_at_a_time(clock) -> None:
     job_ids = new_jobs(2)
     lose_two_leases(2)

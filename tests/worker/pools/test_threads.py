@@ -12,7 +12,7 @@ import pytest
 
 from django_pgqueue.exceptions import JobCancelled, Snooze
 from django_pgqueue.log import CURRENT_JOB
-from django_pgqueue.worker.planning import Prefetcher
+from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness
 from tests.worker.pools.harness import SECONDS, MakeHarness, anoop, fail_to_start_thread, make_harness, noop
