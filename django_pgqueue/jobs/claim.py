@@ -108,6 +108,7 @@ def claim(
     cache_key = (using, *(condition.sql for condition in conditions))
 
     with transaction.atomic(using=using, savepoint=False):
+        # Every claim runs this locking query, but it is compiled only once.
         if cache_key not in _candidates_sql:
             jobs = Job.objects.using(using).claimable().filter(*conditions)
             _candidates_sql[cache_key] = _compile_candidates(jobs.select_for_update(skip_locked=True))

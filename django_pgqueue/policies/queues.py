@@ -101,16 +101,16 @@ def claim_within_limits(
 ) -> ClaimResult:
     """Claim ready jobs as `jobs.claim.claim()` does, but within each queue's concurrency limit.
 
-    `selection` must name its queues, none of which may be paused, and `size` must give its `free_slots`. No more than
-    that are claimed from a queue with a concurrency limit, because even a job that has not started counts against
-    the limit.
+    `selection` must name its queues, none of which may be paused. No more than `size.free_slots` jobs are claimed from
+    a queue with a concurrency limit, because even a job that has not started counts against the limit.
 
     With `strict_order`, a queue with a concurrency limit keeps its place between the other queues, at the cost of
     more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another transaction has locked
     the queue while one of its jobs could start.
     """
-    queues, limit, free_slots = selection.queues, size.limit, size.free_slots
-    assert queues is not None and free_slots is not None
+    assert selection.queues is not None, "The caller must choose the queues, to leave out the paused ones."
+    queues, limit = selection.queues, size.limit
+    free_slots = limit if size.free_slots is None else size.free_slots
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
     if not limited:

@@ -12,7 +12,7 @@ from django_pgqueue import LeaseLost, consumer, task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload, JobCancelled
-from django_pgqueue.jobs import fence, reconnect
+from django_pgqueue.jobs import fence
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs.callbacks import encode_failure_callback
 from django_pgqueue.models import Failure, Job, Rejection
@@ -376,7 +376,7 @@ def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned,
                 context.claimed_job.end(None)
         raise OperationalError("the server is unavailable")
 
-    monkeypatch.setattr(reconnect, "RECONNECT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with disconnect_at_commit(at="reply"):
         monkeypatch.setattr(fence, "diagnose_failed_job_updates", raise_unavailable)
         with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):

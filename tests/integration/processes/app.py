@@ -119,9 +119,9 @@ class ProcessesConfig(AppConfig):
 
             replace_attribute(WorkerLoop, "_handle_notifications", wait_for_shutdown_timeout)
         if "short-idle-timeout" in FAULTS:
-            from django_pgqueue.worker.attempt import connections as cleanup
+            from django_pgqueue.worker.attempt import connections as slot_connections
 
-            replace_attribute(cleanup, "IDLE_TIMEOUT_SECONDS", 0.5)
+            replace_attribute(slot_connections, "IDLE_TIMEOUT_SECONDS", 0.5)
         if "short-loop-limits" in FAULTS:
             from django_pgqueue.worker.attempt import event_loops
             from django_pgqueue.worker.loop import loop
