@@ -29,7 +29,7 @@ from ..constants import State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import transitions
-from ..operations.base import OperationResult, limit_reasons
+from ..operations.base import OperationResult, format_job_ids, limit_reasons
 from ..operations.jobs import JOB_RUNNING, delete_in_batches
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
@@ -368,15 +368,16 @@ def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Seque
 
 
 def _count_reasons_for_skipping(results: Mapping[int, OperationResult]) -> list[tuple[str, int]]:
-    reasons = Counter(
-        f"{_(result.message)}: " + _("job {job}").format(job=result.prerequisite)
-        if result.prerequisite
-        else result.message
-        for result in results.values()
-        if not result.accepted
-    )
-    # The reason for a refused retry is a whole sentence.
-    return [(_(reason).removesuffix("."), count) for reason, count in sorted(limit_reasons(reasons).items())]
+    reasons = limit_reasons(Counter(result.message for result in results.values() if not result.accepted))
+    lines = []
+    for reason, count in sorted(reasons.items()):
+        text = _(reason).removesuffix(".")  # The reason for a refused retry is a whole sentence.
+        if ids := [
+            each.prerequisite for each in results.values() if each.prerequisite and each.message == reason
+        ]:
+            text += ": " + _("job {job}").format(job=format_job_ids(ids))
+        lines.append((text, count))
+    return lines
 
 
 def show_action_result_messages(

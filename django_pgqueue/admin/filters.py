@@ -1,4 +1,4 @@
-"""List filters for the queue's model admins, which avoid counting or scanning a whole table."""
+"""List filters for the queue's model admins. None of them scans the table to find its choices."""
 
 from __future__ import annotations
 
@@ -240,6 +240,10 @@ class LimitKeyFilter(ChoiceFilter):
         """Return the selected limit key as the only choice."""
         value = self.value()
         return [(value, value)] if value else []
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Leave out the workflow steps that have not reached the limit yet, as the limit's own counts do."""
+        return super().queryset(request, queryset).exclude(AWAITS_PREREQUISITES) if self.value() else queryset
 
 
 class WorkerFilter(RecentValuesFilter):

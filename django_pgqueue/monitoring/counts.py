@@ -7,7 +7,7 @@ If it stopped early, a large backlog would hide the small groups behind it. Work
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -31,7 +31,7 @@ from ..models.querysets import Negated
 MAX_COUNT = 100_000
 # This leaves a health check or a scrape, which has five seconds, time to finish without exact counts.
 COUNT_TIMEOUT = timedelta(seconds=2)
-MAX_COUNT_AFTER_TIMEOUT = 1_000
+MAX_COUNT_AFTER_TIMEOUT = 10_001
 
 # Each condition matches a partial index. No index covers all blocked jobs.
 IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
@@ -91,10 +91,10 @@ def give_up_on_slow_count(using: str) -> Iterator[None]:
         yield
 
 
-def count_jobs_by_state(jobs: QuerySet[Any]) -> dict[str, int]:
-    """Count the jobs in each state, and stop above MAX_COUNT. Omit the states that were not counted in time."""
+def count_jobs_by_state(jobs: QuerySet[Any], states: Collection[str]) -> dict[str, int]:
+    """Count the jobs in each of `states`, and stop above MAX_COUNT. Omit the states that were not counted in time."""
     totals: Counter[str] = Counter()
-    pending = list(STATE_INDEXES)
+    pending = [each for each in STATE_INDEXES if each[0] in states]
     deadline = monotonic() + COUNT_TIMEOUT.total_seconds()
     with give_up_on_slow_count(jobs.db):
         while pending and monotonic() < deadline:
@@ -150,13 +150,16 @@ def count_jobs_by_queue(
     with give_up_on_slow_count(using):
         job_sets = [(name, selected.filter(condition)) for name, condition, _order in QUEUE_COUNTS]
         return _count_by("queue", job_sets), False
-    each_queue = [Q(queue=name) for name in names or get_queues_with_ready_jobs(using=using)[:max_queues]]
     job_sets = [
-        (name, jobs.filter(pk__in=jobs.filter(condition, scope).order_by(*order)[:MAX_COUNT_AFTER_TIMEOUT]))
+        (name, jobs.filter(pk__in=jobs.filter(condition).order_by(*order)[:MAX_COUNT_AFTER_TIMEOUT]))
         for name, condition, order in QUEUE_COUNTS
-        for scope in (each_queue if name == "ready" else [Q()])
+        if name != "ready"
     ]
-    return _count_by("queue", job_sets), True
+    result = _count_by("queue", job_sets)
+    for queue in names or get_queues_with_ready_jobs(using=using)[:max_queues]:
+        ready = jobs.ready().filter(queue=queue).order_by(Negated("priority"), "pk").values("pk")
+        result.counts[queue]["ready"] = ready[:MAX_COUNT_AFTER_TIMEOUT].count()
+    return result, True
 
 
 def count_backlog_by_task(*, using: str) -> dict[str, Counter[str]]:

@@ -802,7 +802,13 @@ def describe_blocking_prerequisite(
     """
     if prerequisites is None or not job.awaits_prerequisites:
         return None
+    failed = [each for each in prerequisites.jobs if each.is_failed_prerequisite]
     if job.state == State.BLOCKED:
+        if failed and failed[0].state:  # Retrying another of its prerequisites has restored the job.
+            return JobHistoryMessage(
+                template=_("blocked: first retry job {job}"),
+                parts={"job": failed[0].id_and_state_for_display},
+            )
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
             return JobHistoryMessage(
                 template=_("blocked: waiting for job {job}"),
@@ -812,7 +818,7 @@ def describe_blocking_prerequisite(
             return JobHistoryMessage(template=_("blocked: waiting for other jobs"))
         return JobHistoryMessage(template=_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
-        if failed := [each for each in prerequisites.jobs if each.is_failed_prerequisite]:
+        if failed:
             return JobHistoryMessage(
                 template=_("cancelled: it depends on job {job}"),
                 parts={"job": failed[0].id_and_state_for_display},

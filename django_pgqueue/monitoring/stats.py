@@ -240,6 +240,15 @@ class Histogram:
         self.total += value
 
 
+def get_failure_rate(*, failures: int, done: int, timed_attempts: int) -> float | None:
+    """Return the fraction of attempts that failed, or None without attempts.
+
+    The timed attempts include snoozes, but not the attempts that failed because their lease expired.
+    """
+    attempts = max(timed_attempts, done + failures)
+    return failures / attempts if attempts else None
+
+
 def get_mean_duration(counts: Sequence[int], total_seconds: float) -> timedelta | None:
     """Return the exact mean of the durations in a histogram, or None if it is empty."""
     return timedelta(seconds=total_seconds / sum(counts)) if any(counts) else None
@@ -442,7 +451,7 @@ class RecentQueueStats:
     """A queue's job counts and timings over a recent `period`, such as the last five minutes.
 
     The counts have the same meaning as the fields of `JobStats`. The `_p50` and `_p95` fields estimate the median
-    and 95th percentile of the wait time and run time. The means are exact.
+    and 95th percentile of the wait time and run time. The means are exact. The run times cover `timed_attempts`.
     """
 
     period: timedelta
@@ -454,6 +463,7 @@ class RecentQueueStats:
     retried: int = 0
     released: int = 0
     rejected: int = 0
+    timed_attempts: int = 0
     wait_mean: timedelta | None = None
     wait_p50: timedelta | None = None
     wait_p95: timedelta | None = None
@@ -474,9 +484,10 @@ class RecentQueueStats:
 
     @property
     def failure_rate(self) -> float | None:
-        """The failure rate, calculated as failed / (failed + successful) attempts, or None if both are zero."""
-        ended = self.done + self.failed_attempts
-        return self.failed_attempts / ended if ended else None
+        """The fraction of attempts that failed, including those that were retried, or None without attempts."""
+        return get_failure_rate(
+            failures=self.failed_attempts, done=self.done, timed_attempts=self.timed_attempts
+        )
 
 
 def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueueStats]:
@@ -507,6 +518,7 @@ def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueu
                 retried=retried,
                 released=released,
                 rejected=rejected,
+                timed_attempts=sum(run_histogram),
                 wait_mean=get_mean_duration(wait_histogram, wait_seconds),
                 wait_p50=estimate_duration_quantile(wait_histogram, 0.5, wait_max),
                 wait_p95=estimate_duration_quantile(wait_histogram, 0.95, wait_max),

@@ -116,15 +116,26 @@ def limit_reasons(counts: Counter[str]) -> dict[str, int]:
     return common | ({gettext_noop("other reasons"): rest} if rest else {})
 
 
+def format_job_ids(ids: Iterable[int]) -> str:
+    """Format the lowest few IDs for a message, such as "3, 6, 9, …"."""
+    names = [str(job_id) for job_id in sorted(set(ids))]
+    return ", ".join(names[:MAX_REASONS] + ["…"] * (len(names) > MAX_REASONS))
+
+
 def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResult:
     """Summarize the results of a bulk operation as counts of changed and skipped jobs, grouped by message."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
+    prerequisites: dict[str, list[int]] = {}
     for result in results:
         if result.accepted:
             outcomes[result.message] += 1
+        elif result.prerequisite:
+            prerequisites.setdefault(result.message, []).append(result.prerequisite)
         else:
-            skipped[str(result) if result.prerequisite else result.message.removeprefix(REASON_PREFIX)] += 1
+            skipped[result.message.removeprefix(REASON_PREFIX)] += 1
+    for message, ids in prerequisites.items():
+        skipped[f"{message}: job {format_job_ids(ids)}"] = len(ids)
     return BulkResult(
         changed=outcomes.total(), skipped=limit_reasons(skipped), outcomes=dict(outcomes.most_common())
     )

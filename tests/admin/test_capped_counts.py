@@ -209,3 +209,14 @@ def test_true_numbers_are_shown_among_a_million_jobs(
     ):
         text = f"{read_page(superuser_client, path)} "
         assert [phrase for phrase in expected if f" {phrase} " not in text] == [], path
+
+
+def test_groups_count_the_same_failures_as_the_list_that_links_to_them(superuser_client: Client) -> None:
+    job = Job.objects.create(task="mail")
+    Failure.objects.bulk_create(
+        Failure(job=job, generation=1, kind="error", worker="a") for _ in range(4_850)
+    )
+    page = read_page(superuser_client, "failure/")
+    assert "4,850 failures" in page and "Group by cause" in page
+    assert " 4,850 " in read_page(superuser_client, "failure/groups/")
+    assert "Group by cause" not in read_page(superuser_client, "failure/?worker=a")

@@ -4,11 +4,15 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import pytest
+from django.db import connection
 from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from tests.admin.helpers import get_page_text
+from django_pgqueue.monitoring import counts
+from tests.admin.helpers import capture_queries, get_page_text
+from tests.admin.test_speed import count_buffers
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
@@ -53,8 +57,36 @@ def test_blocked_filter_lists_jobs_waiting_for_another_job_or_a_limit(
         dependent.pk,
     ]
     assert get_listed_ids(superuser_client, "state=blocked&queue=other") == [other.pk]
-    assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [
-        high_priority.pk,
-        limited.pk,
-        dependent.pk,
-    ]
+    assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [high_priority.pk, limited.pk]
+
+
+@pytest.mark.slow
+def test_listing_waiting_jobs_does_not_scan_finished_jobs(
+    superuser_client: Client, insert_jobs: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The query must use the state's partial index instead of the primary key, as it would on a large table."""
+    monkeypatch.setattr(counts, "MAX_COUNT", 100)
+    with connection.cursor() as cursor:  # Dead rows from earlier tests would add to the cost.
+        cursor.execute(
+            "TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure CASCADE"
+        )
+    insert_jobs(3_000, "ready")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE django_pgqueue_job SET finished_at = NULL, state = CASE mod(id, 4) WHEN 0 THEN 'scheduled'"
+            " WHEN 1 THEN 'blocked' WHEN 2 THEN 'blocked' ELSE 'ready' END,"
+            " limit_key = CASE WHEN mod(id, 4) = 1 THEN 'k' END,"
+            " awaits_prerequisites = CASE WHEN mod(id, 4) = 2 THEN true END"
+        )
+    insert_jobs(20_000, "done")
+    with connection.cursor() as cursor:
+        cursor.execute("ANALYZE django_pgqueue_job")
+    queues = ["", "&queue=queue-1", "&queue=nowhere"]
+    cost = {
+        query: max(
+            count_buffers([statement]) for statement in capture_queries(superuser_client, f"{JOBS}?{query}")
+        )
+        for state in ("ready", "scheduled", "blocked")
+        for query in (f"state={state}{queue}" for queue in queues)
+    }
+    assert max(cost.values()) <= 400, cost

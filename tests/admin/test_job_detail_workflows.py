@@ -188,3 +188,25 @@ def test_deleted_prerequisite_prevents_a_retry(superuser_client: Client) -> None
     assert f"because job {first.id} was deleted" in get_page_text(superuser_client.get(get_job_url(last)))
     Prerequisite.objects.update(allow_failure=True)
     assert operations.retry(last).state == "ready"
+
+
+def test_restored_step_names_its_other_failed_prerequisite(superuser_client: Client) -> None:
+    chain(group(report.s(), report.s()), fetch.s()).enqueue()
+    first, second, last = Job.objects.order_by("pk")
+    for _ in range(2):
+        consumer.fail(claim_one(), ValueError())
+    operations.retry(first)
+    assert f"first retry job {second.pk}" in get_page_text(superuser_client.get(get_job_url(last)))
+
+
+def test_steps_of_many_workflows_are_refused_in_one_message(
+    superuser_client: Client, run_action: Any
+) -> None:
+    first_ids = [chain(report.s(), fetch.s()).enqueue()[0].id for _ in range(12)]
+    operations.cancel_many(first_ids)
+    steps = Job.objects.exclude(pk__in=first_ids)
+    reason = f"retry its prerequisite first: job {', '.join(first_ids[:10])}, …"
+    assert operations.retry_many(steps).skipped == {reason: 12}
+    assert run_action(superuser_client, "retry_jobs", *steps) == [
+        f"Retry: 12 jobs were not changed: {reason}."
+    ]

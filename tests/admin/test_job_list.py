@@ -154,7 +154,7 @@ def test_timed_out_search_offers_a_link_to_continue(
         page = superuser_client.get(JOBS, {"q": "ada"})
     assert page.context["cl"].result_list == [new]
     assert "The search is incomplete" in get_page_text(page)
-    assert "unknown number of jobs" in get_page_text(page)
+    assert "1+ jobs" in get_page_text(page)
     page = superuser_client.get(JOBS + page.context["cl"].older_rows_url)
     assert page.context["cl"].result_list == [old]
     assert 'name="before"' not in page.content.decode()  # The next search starts at the newest job.

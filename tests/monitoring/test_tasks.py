@@ -6,10 +6,11 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from django.db.models.functions import Now
 
 from django_pgqueue.models import Job, JobStats
 from django_pgqueue.monitoring.counts import count_backlog_by_task
-from django_pgqueue.monitoring.stats import StatsPruner
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, StatsPruner, fetch_recent_stats
 from django_pgqueue.monitoring.tasks import TaskSummary, summarize_tasks
 from tests.support.task_stats import BUSY, SLOW, record_attempts, record_slow_deploy
 
@@ -103,3 +104,11 @@ def test_command_prints_sorted_json() -> None:
     first = json.loads(run_command("tasks", "--json", "--sort", "recent-change"))[0]
     assert (first["task"], first["is_slower"], first["previous"]["mean"]) == (SLOW, True, 0.2)
     assert json.loads(run_command("tasks", "--json", "--period", "day"))[0]["done"] == 118 * 81
+
+
+def test_snoozes_count_as_attempts_in_the_failure_rate() -> None:
+    histogram = [100] + [0] * (BUCKET_COUNT - 1)
+    counters = {"released": 99, "retried": 1, "run_histogram": histogram, "wait_histogram": histogram}
+    JobStats.objects.create(minute=Now(), queue="default", task="poll", **counters)
+    assert summarize()["poll"].current.failure_rate == 0.01
+    assert fetch_recent_stats(timedelta(hours=1), using="default")["default"].failure_rate == 0.01

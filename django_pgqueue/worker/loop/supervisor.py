@@ -55,7 +55,7 @@ class JobSupervisor:
             if job.is_overdue:
                 self._stop_overdue_job(job)
             elif is_stuck_awaiting_commit_reply(job):
-                self._terminate(job, AttemptOutcome.done(job.lease))
+                self._terminate(job, AttemptOutcome.done(job.lease, seconds=job.elapsed_seconds))
 
     def cancel(self, job: ClaimedJob, *, forced: bool) -> bool:
         """Act on a request to cancel a job. Return False if the caller must try again shortly."""
