@@ -251,6 +251,13 @@ class WorkerFilter(RecentValuesFilter):
 
     title = _("worker")
     parameter_name = "worker"
+    column = "worker"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Match a worker's ID, or the host or name with which the IDs of several workers start."""
+        if not (value := self.value()):
+            return queryset
+        return queryset.filter(Q((self.column, value)) | Q((f"{self.column}__startswith", f"{value}-")))
 
 
 class LastWorkerFilter(WorkerFilter):

@@ -19,10 +19,12 @@ from ..db.routing import get_queue_database
 from ..db.sql import OWN_STATEMENT
 from ..models import Rejection
 from . import health, stalls
+from .counts import give_up_on_slow_count
 from .health import OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats, fetch_recent_stats
 from .status import (
+    MAX_GROUPED_FAILURES,
     MAX_LISTED_QUEUES,
     MAX_SCANNED_ROWS,
     FailureGroup,
@@ -131,7 +133,7 @@ def overview(
         ]
         oldest = _get_oldest_job([oldest_blocked.get(name), *stalled_jobs])
         queues.append(replace(queue, longest_running=longest_running.get(name), oldest_blocked=oldest))
-    failures, scanned_failures = fetch_failure_groups(HOUR, using=using)
+    failures = _fetch_last_hours_failures(using)
     rejections = _count_recent_rejections(using)
     snapshot = _fetch_oldest_snapshot(using)
     has_orphaned_jobs = any(
@@ -159,7 +161,7 @@ def overview(
         more_rejections=rejections["all"] == MAX_SCANNED_ROWS,
         workers=tuple(worker_statuses),
         failures=tuple(failures),
-        more_failures=scanned_failures >= MAX_SCANNED_ROWS,
+        more_failures=any(group.is_partial for group in failures),
         reruns=tuple(_fetch_recently_reclaimed_jobs(using)),
         snapshot=snapshot,
         thresholds=thresholds,
@@ -231,6 +233,15 @@ def _fetch_queue_statuses_by_name(
 
 def _get_oldest_job(jobs: Iterable[JobWithAge | None]) -> JobWithAge | None:
     return max((job for job in jobs if job is not None), key=lambda job: job.age, default=None)
+
+
+def _fetch_last_hours_failures(using: str) -> list[FailureGroup]:
+    """Group the last hour's failures. No index has their time, so read further only if the newest are all recent."""
+    groups, count = fetch_failure_groups(HOUR, using=using)
+    if count == MAX_SCANNED_ROWS:
+        with give_up_on_slow_count(using):
+            groups, count = fetch_failure_groups(HOUR, max_failures=MAX_GROUPED_FAILURES, using=using)
+    return groups
 
 
 def _count_recent_rejections(using: str) -> dict[str, int]:

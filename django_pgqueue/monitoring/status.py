@@ -40,6 +40,8 @@ HIGH_MEMORY_PERCENT = 80
 # The number of recent rows (such as failures) to read, and the number of failure groups to return.
 MAX_SCANNED_ROWS = 2_000
 MAX_FAILURE_GROUPS = 20
+# The most failures that are grouped. A group can be retried as a whole, so this is also the limit of "Select all".
+MAX_GROUPED_FAILURES = 50_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

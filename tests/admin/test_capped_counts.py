@@ -151,9 +151,13 @@ def test_totals_of_truncated_lists_are_marked(
 
 
 @pytest.mark.slow
-def test_partly_counted_failure_group_is_marked(superuser_client: Client) -> None:
+def test_partly_counted_failure_group_is_marked(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = Job.objects.create(task="t", state="failed")
     Failure.objects.bulk_create(Failure(job=job, generation=n, kind="error", task="t") for n in range(2001))
+    assert read_page(superuser_client).count("2,001 ") == 2
+    monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_GROUPED_FAILURES", 2000)
     assert read_page(superuser_client).count("2,000+") == 2  # The problem and the list of failed attempts.
 
 

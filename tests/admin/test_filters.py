@@ -109,3 +109,9 @@ def test_choosing_a_filter_resets_pagination(superuser_client: Client, make_job:
 def test_lookups_outside_list_filters_are_rejected(lookup: str, superuser_client: Client) -> None:
     """Arbitrary lookups would let a user guess redacted values."""
     assert superuser_client.get(f"{JOBS}?{lookup}").status_code == 400
+
+
+def test_worker_filter_accepts_a_host(superuser_client: Client) -> None:
+    workers = ("web1-7-aa", "web1-8-bb", "web10-7-cc")
+    first, second, _ = (Job.objects.create(task="t", worker_ids=[worker]) for worker in workers)
+    assert listed(superuser_client, "worker=web1") == [second.pk, first.pk]

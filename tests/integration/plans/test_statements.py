@@ -45,7 +45,7 @@ from django_pgqueue.operations.transitions import RETRY_OPERATION, apply_operati
 from django_pgqueue.policies import queues
 from django_pgqueue.tracebacks import FormattedException
 from django_pgqueue.worker.loop.listener import CANCEL_REQUESTS_SQL
-from tests.integration.plans.explain import explain
+from tests.integration.plans.explain import explain, explain_all
 from tests.worker.factories import make_lease
 
 LARGE_DB = "plans"
@@ -556,7 +556,8 @@ def test_bulk_operation_uses_primary_key(operation, buffer_counts):
     """Half of the jobs are finished and half are ready, so each operation applies to exactly half."""
     ids = [*range(1, 501), *range(DONE + RUNNING + 1, DONE + RUNNING + 501)]
     seen = dict(Job.objects.using(LARGE_DB).filter(pk__in=ids).values_list("pk", "generation"))
-    plan = get_plan(lambda: apply_operation(operation, seen, by="", using=LARGE_DB))
+    plans = explain_all(lambda: apply_operation(operation, seen, by="", using=LARGE_DB), using=LARGE_DB)
+    (plan,) = [plan for statement, plan in plans if "WITH held AS" in statement]
     buffer_counts["an operation on 500 of 1,000"] = plan.buffers
     assert plan.rows == 500
     assert plan.buffers <= 20_000, plan
@@ -583,6 +584,7 @@ def test_lease_deadline_column_is_not_indexed():
         "pgqueue_job_expires",
         "pgqueue_job_headers",
         "pgqueue_job_awaits_prereqs",
+        "pgqueue_job_unsuccessful",
     }
     assert not [name for name, definition in indexes.items() if "lease_until" in definition]
     partial = [name for name, definition in indexes.items() if "WHERE" in definition]
