@@ -57,7 +57,7 @@ class Overview:
         more_rejections: Whether the last hour may have further rejections.
         workers: The registered workers, most recently seen first.
         failures: The last hour's failures, grouped by task and cause.
-        more_failures: Whether `failures` covers only the newest 2,000 failures.
+        more_failures: Whether `failures` covers only the newest of the hour's failures.
         reruns: Up to five jobs that were reclaimed in the last hour after a worker lost its lease.
         snapshot: The database's oldest snapshot, which holds back VACUUM.
         thresholds: The thresholds used to detect problems.

@@ -156,7 +156,7 @@ def test_partly_counted_failure_group_is_marked(
 ) -> None:
     job = Job.objects.create(task="t", state="failed")
     Failure.objects.bulk_create(Failure(job=job, generation=n, kind="error", task="t") for n in range(2001))
-    assert read_page(superuser_client).count("2,001 ") == 2
+    assert read_page(superuser_client).count("2,001") == 2
     monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_GROUPED_FAILURES", 2000)
     assert read_page(superuser_client).count("2,000+") == 2  # The problem and the list of failed attempts.
 

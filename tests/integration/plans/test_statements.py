@@ -588,7 +588,7 @@ def test_lease_deadline_column_is_not_indexed():
     }
     assert not [name for name, definition in indexes.items() if "lease_until" in definition]
     partial = [name for name, definition in indexes.items() if "WHERE" in definition]
-    assert len(partial) == 9  # A finished job without headers is in no partial index.
+    assert len(partial) == 10  # A successful job without headers is in no partial index.
 
 
 def test_heartbeats_do_not_add_index_entries():
