@@ -241,9 +241,17 @@ class LimitKeyFilter(ChoiceFilter):
         value = self.value()
         return [(value, value)] if value else []
 
+
+class BlockingLimitFilter(LimitKeyFilter):
+    """Filter to the jobs that a limit counts as blocked."""
+
+    title = _("blocked by limit")
+    parameter_name = "blocked_by"
+    column = "limit_key"
+
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Leave out the workflow steps that have not reached the limit yet, as the limit's own counts do."""
-        return super().queryset(request, queryset).exclude(AWAITS_PREREQUISITES) if self.value() else queryset
+        """Leave out the workflow steps that have the limit's key, but still wait for their prerequisites."""
+        return super().queryset(request, queryset).filter(IS_BLOCKED_BY_LIMIT) if self.value() else queryset
 
 
 class WorkerFilter(RecentValuesFilter):

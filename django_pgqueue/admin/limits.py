@@ -72,7 +72,7 @@ def blocked_job_count(limit: Any) -> str:
     """Show the number of jobs blocked by the limit, as a link to those jobs."""
     if limit.blocked.value == 0:
         return "0"
-    url = display.admin_url("job_changelist", limit_key=limit.key, state=State.BLOCKED.value)
+    url = display.admin_url("job_changelist", blocked_by=limit.key, state=State.BLOCKED.value)
     return display.render_link(url, str(limit.blocked), css_class="pgqueue-count")
 
 

@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
 from tests.admin.test_speed import count_buffers
@@ -57,7 +57,10 @@ def test_blocked_filter_lists_jobs_waiting_for_another_job_or_a_limit(
         dependent.pk,
     ]
     assert get_listed_ids(superuser_client, "state=blocked&queue=other") == [other.pk]
-    assert get_listed_ids(superuser_client, "state=blocked&limit_key=k") == [high_priority.pk, limited.pk]
+    assert dependent.pk in get_listed_ids(superuser_client, "limit_key=k")
+    assert get_listed_ids(superuser_client, "blocked_by=k&state=blocked") == [high_priority.pk, limited.pk]
+    LimitState.objects.create(key="k", concurrency=1)
+    assert "?blocked_by=k&amp;state=blocked" in superuser_client.get("/admin/django_pgqueue/limitstate/").text
 
 
 @pytest.mark.slow

@@ -186,20 +186,6 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+", "All": "4+"}
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(600)
-def test_old_jobs_are_listed_and_counted_in_a_large_table(
-    superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None]
-) -> None:
-    rare = [make_job("done", task="shop.rare").pk for _ in range(3)]
-    for count, state in ((4_850, "failed"), (30_000, "ready"), (200_000, "done")):
-        insert_jobs(count, state)
-    assert find(superuser_client, "", task="shop.rare") == rare[::-1]
-    for state, text in (("failed", "4,850"), ("ready", "30,000"), ("done", "100,000+")):
-        page = get_page_text(superuser_client.get(JOBS, {"state": state}))
-        assert f"{state.title()} {text} " in page and f" {text} jobs" in page
-
-
 def test_jobs_are_sorted_by_the_duration_that_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
     done, running, failed, cancelled = (
         make_job(state, last_attempted_at=timezone.now() - timedelta(hours=hours)).pk

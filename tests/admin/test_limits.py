@@ -91,7 +91,7 @@ def test_limit_page_links_to_blocked_jobs(
     (url,) = {
         part.split('"')[0]
         for part in superuser_client.get(PAGE).content.decode().split('href="')
-        if "limit_key=" in part and "state=blocked" in part
+        if "blocked_by=" in part and "state=blocked" in part
     }
     listed = superuser_client.get(url.replace("&amp;", "&")).context["cl"].result_list
     assert {(job.state, job.limit_key) for job in listed} == {("blocked", KEY)}

@@ -209,7 +209,7 @@ BLOCK_JOBS = """
 def test_flood_is_found_among_2_million_jobs(
     superuser_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.monitoring.counts.COUNT_TIMEOUT", timedelta(minutes=5))
+    monkeypatch.setattr("django_pgqueue.admin.timeouts.STATEMENT_TIMEOUT", timedelta(minutes=5))
     fill_tables(2_000_000)
     with connection.cursor() as cursor:
         cursor.execute(BLOCK_JOBS)

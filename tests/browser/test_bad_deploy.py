@@ -109,7 +109,8 @@ def test_each_question_is_answered_within_three_clicks(bad_deploy: None, checker
 
 def find_slow_task_and_busiest_task(operator: Operator) -> None:
     operator.open_section("Tasks")
-    slow, busiest = operator.read(".pgqueue-findings li")
+    *failing, slow, busiest = operator.read(".pgqueue-findings li")
+    assert f"Failing {BUSY}: 10% of attempts failed" in failing
     assert re.match(rf"30. slower {SLOW}", slow)
     assert busiest.startswith(f"Most worker time {BUSY}")
     operator.follow(SLOW)

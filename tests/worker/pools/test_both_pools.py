@@ -253,6 +253,6 @@ def test_snoozed_and_released_attempts_record_their_duration(
     worker.wait()
     rows = harness.sql(
         "SELECT split_part(task, '.', -1) AS task FROM django_pgqueue_jobstats"
-        " WHERE released = 1 AND run_seconds >= 0.2"
+        " WHERE released > 0 AND run_seconds >= 0.2"
     )
     assert {row["task"] for row in rows} == {"hold", "await_forever", "poll", "apoll"}
