@@ -15,8 +15,8 @@ from testproject.lab.waiting import WaitTimeout, until
 from .limits import DemoFailed, defer_signals
 
 LEASE = timedelta(seconds=3)
-RECOVERY_TIMEOUT = LEASE + timedelta(seconds=5)
-STARTUP_TIMEOUT = timedelta(seconds=20)
+# The demo does not measure speed. This limit only ends a step that is stuck, so it allows for a very busy machine.
+STEP_TIMEOUT = timedelta(minutes=2)
 UNFENCED = {"plain-a", "plain-b"}
 FENCED = ("demo-a", "demo-b")
 # The watchdog reads worker PIDs from stdin and kills the workers at EOF, which means that the demo was
@@ -80,21 +80,20 @@ class WorkerCluster:
         condition: Callable[[], object],
         description: str,
         *,
-        within: timedelta = RECOVERY_TIMEOUT,
         on_poll: Callable[[], object] = lambda: None,
     ) -> None:
-        """Wait until `condition()` is true. Raise DemoFailed after the timeout `within`, or if a worker
-        fails.
-        """
+        """Wait until `condition()` is true. Raise DemoFailed after STEP_TIMEOUT, or if a worker fails."""
 
         def poll_workers() -> None:
             on_poll()
             self.check_workers()
 
         try:
-            until(condition, description, within=within, on_poll=poll_workers)
+            until(condition, description, within=STEP_TIMEOUT, on_poll=poll_workers)
         except WaitTimeout as error:
-            raise DemoFailed(f"timed out after {within.seconds} s waiting until {description}") from error
+            raise DemoFailed(
+                f"timed out after {STEP_TIMEOUT.seconds} s waiting until {description}"
+            ) from error
 
     def check_workers(self) -> None:
         """Raise DemoFailed if a process has exited with an error."""

@@ -1,13 +1,12 @@
 """Part 2 of the demo: django_pgqueue rejects the completion of a worker that resumes after losing its lease."""
 
 from collections.abc import Callable
-from datetime import timedelta
 
 from django.db import transaction
 
 from django_pgqueue.models import Job
 
-from .cluster import FENCED, LEASE, RECOVERY_TIMEOUT, STARTUP_TIMEOUT, WorkerCluster
+from .cluster import FENCED, WorkerCluster
 from .limits import DemoFailed
 from .orders import OrderBatch
 from .screen import DemoConsole
@@ -29,11 +28,7 @@ class FencedScenario:
         frozen = self._freeze_job_owner()
         self._wait_for_reclaim()
         self._resume_worker(frozen)
-        self._wait(
-            lambda: self.batch.count_done_jobs() == len(self.batch.orders),
-            "every job is done",
-            within=STARTUP_TIMEOUT,
-        )
+        self._wait(lambda: self.batch.count_done_jobs() == len(self.batch.orders), "every job is done")
         return verify_fenced_scenario(self.batch, frozen=frozen, exit_codes=self._stop_workers())
 
     def _freeze_job_owner(self) -> str:
@@ -43,7 +38,6 @@ class FencedScenario:
         self._wait(
             lambda: self.batch.has_started_rendering(generation=1),
             "a worker starts rendering the slow receipt",
-            within=STARTUP_TIMEOUT,
         )
         owner = self.batch.slow_job().worker_ids[-1]
         name = self._get_worker_name(owner)
@@ -52,7 +46,7 @@ class FencedScenario:
         while not self._is_unlocked():
             # A worker that is frozen inside a transaction keeps its row lock, which would delay the reclaim.
             worker.thaw()
-            self._wait(self._is_unlocked, "the worker's transaction ends", within=LEASE)
+            self._wait(self._is_unlocked, "the worker's transaction ends")
             worker.freeze()
         job = self.batch.slow_job()
         if (job.state, job.generation) != ("running", 1):
@@ -68,7 +62,6 @@ class FencedScenario:
         self._wait(
             lambda: self.batch.slow_job().generation > 1,
             f"the lease of job {job_id} expires and it is reclaimed",
-            within=STARTUP_TIMEOUT,
         )
         other = self._get_worker_name(self.batch.slow_job().worker_ids[-1])
         self.screen.print_step(f"its lease has expired: {other} runs the job again, as generation 2")
@@ -79,12 +72,7 @@ class FencedScenario:
         name = self._get_worker_name(owner)
         self.cluster.workers[name].thaw()
         self.screen.print_step(f"SIGCONT: {name} resumes, emails its receipt, and reports the job done")
-        # The worker may have been frozen while importing the PDF library, which is slow on a busy machine.
-        self._wait(
-            self.batch.rejected_completions().exists,
-            "the stale completion is rejected and recorded",
-            within=STARTUP_TIMEOUT,
-        )
+        self._wait(self.batch.rejected_completions().exists, "the stale completion is rejected and recorded")
         customer, receipts = self.batch.orders[0].customer, self.batch.outcome().receipts
         self.screen.print_step(
             f"stale completion rejected: the fencing token is now 2; receipts for {customer}: {receipts}"
@@ -112,10 +100,8 @@ class FencedScenario:
             row = Job.objects.select_for_update(skip_locked=True).filter(pk=self.batch.slow_job_id)
             return row.values_list("pk").first() is not None
 
-    def _wait(
-        self, condition: Callable[[], object], description: str, within: timedelta = RECOVERY_TIMEOUT
-    ) -> None:
-        self.cluster.wait(condition, description, within=within, on_poll=self._update_progress)
+    def _wait(self, condition: Callable[[], object], description: str) -> None:
+        self.cluster.wait(condition, description, on_poll=self._update_progress)
 
     def _update_progress(self) -> None:
         self.screen.update_progress(self.batch.count_done_jobs(), len(self.batch.orders))

@@ -20,7 +20,7 @@ from .orders import OrderBatch, enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
 from .verification import verify_unfenced_scenario
 
-TIME_LIMIT = timedelta(seconds=50)
+TIME_LIMIT = timedelta(minutes=10)
 
 
 def run(file: IO[str], *, orders: int) -> None:

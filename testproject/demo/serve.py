@@ -11,7 +11,7 @@ from django.core.management import call_command
 from django.urls import reverse
 from django.utils import timezone
 
-from .cluster import STARTUP_TIMEOUT, WorkerCluster
+from .cluster import WorkerCluster
 from .fenced_scenario import FencedScenario
 from .limits import DemoFailed, defer_signals, exclusive_demo_lock, time_limit
 from .orders import enqueue_receipts, place_orders, reset_demo_user
@@ -44,7 +44,7 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
         cluster.start_command("server", f"runserver --noreload {HOST}:{port}")
         for name, flags in WORKER_FLAGS.items():
             cluster.start_command(name, f"runworker --worker-id {name} --shutdown-timeout 1 {flags}")
-        cluster.wait(lambda: _is_port_in_use(port), "the web server starts", within=STARTUP_TIMEOUT)
+        cluster.wait(lambda: _is_port_in_use(port), "the web server starts")
         with temporary_schedule(), suppress(KeyboardInterrupt):
             print(
                 f"\nDashboard  http://{HOST}:{port}{reverse('admin:app_list', args=['django_pgqueue'])}",

@@ -3,7 +3,7 @@
 from testproject.shop.models import Order
 
 from . import unfenced
-from .cluster import STARTUP_TIMEOUT, UNFENCED, WorkerCluster
+from .cluster import UNFENCED, WorkerCluster
 from .mails import get_delivered_subjects, get_dropped_subjects, get_receipt_subject
 from .orders import OrderOutcome
 from .screen import DemoConsole
@@ -13,7 +13,7 @@ def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoCons
     """Freeze a worker mid-job, and resume it after the other worker has completed the same job."""
     unfenced.enqueue(order)
     screen.print_step(f"enqueued one job for two workers: send a receipt to {order.customer}")
-    cluster.wait(lambda: _get_busy_workers(cluster), "a worker prepares the receipt", within=STARTUP_TIMEOUT)
+    cluster.wait(lambda: _get_busy_workers(cluster), "a worker prepares the receipt")
     (frozen,) = _get_busy_workers(cluster)
     (other,) = UNFENCED - {frozen}
     cluster.workers[frozen].freeze()
@@ -21,9 +21,7 @@ def run_unfenced_scenario(order: Order, cluster: WorkerCluster, screen: DemoCons
 
     cluster.start_fenced()
     cluster.wait(
-        lambda: unfenced.get_progress(order).attempts == 2,
-        "the lease expires, and the job runs again",
-        within=STARTUP_TIMEOUT,
+        lambda: unfenced.get_progress(order).attempts == 2, "the lease expires, and the job runs again"
     )
     screen.print_step(f"its lease has expired: {other} runs the job again")
     cluster.wait(lambda: unfenced.get_progress(order).state == "done", f"{other} finishes the job")
