@@ -36,3 +36,37 @@ jobs:
         with:
           name: nightly-evidence
           path: build/
+
+  # The README's two commands, which start their own PostgreSQL server.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: .ci/readme "manage.py demo"
+      - run: .ci/readme "-m pytest"
+
+  # A smoke test of everything but workers: the commands, the admin, enqueueing and the test helpers.
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 20
+    defaults:
+      run:
+        shell: bash
+    env:
+      SITE_DATABASE_URL: postgres://postgres@127.0.0.1:5433/postgres
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install -e ".[binary,celery,metrics,otel]" aiosmtpd pytest-django pytest-timeout
+      - name: Start the runner's PostgreSQL and run the tests
+        run: |
+          "$PGBIN/initdb" --pgdata "$RUNNER_TEMP/pgdata" --username postgres --auth trust --encoding UTF8 --no-locale
+          "$PGBIN/pg_ctl" start --pgdata "$RUNNER_TEMP/pgdata" --log "$RUNNER_TEMP/postgresql.log" -o "-p 5433"
+          python -m django migrate --settings tests.windows.settings
+          python -m pytest tests/windows/cases.py --ds tests.windows.settings --noconftest -o addopts=

@@ -1,4 +1,4 @@
-"""The tests that `test_windows.py` runs in a process without POSIX."""
+"""The tests that `test_windows.py` runs in a process without POSIX, and that GitHub Actions runs on Windows."""
 
 import os
 from datetime import timedelta
@@ -23,7 +23,7 @@ from tests.mail.tools import build_email_settings
 
 @pytest.fixture(scope="session")
 def django_db_setup() -> None:
-    """Use the parent process's test database."""
+    """Use the migrated database at SITE_DATABASE_URL."""
 
 
 @task(takes_context=True)
