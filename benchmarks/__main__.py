@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
-from .comparison import measure_comparison
+from .comparison import measure_celery, measure_comparison
 from .fleet import measure_fleet
 from .memory import measure_memory
 from .monitoring import measure_monitoring
@@ -19,6 +19,7 @@ from .server import WORK, server_url
 
 BENCHMARKS = {
     "comparison": measure_comparison,
+    "celery": measure_celery,
     "overhead": measure_overhead,
     "memory": measure_memory,
     "rate-limits": measure_rate_limits,

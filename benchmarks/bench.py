@@ -15,6 +15,7 @@ from pathlib import Path
 from .project import Project
 from .results import Results
 from .server import connect, database, measure_flush_milliseconds
+from .throughput import Sample
 
 PUBLISHED_SETTINGS = (
     "fsync",
@@ -32,16 +33,16 @@ class WorkloadSizes:
 
     rounds: int = 9
     tuning_rounds: int = 3  # With 0, each library uses its second tuning.
-    orm_jobs: int = 3_000
-    orm_seconds: float = 1.5  # In the comparison, a slow library is stopped after this time.
-    empty_jobs: int = 20_000
+    min_sample_seconds: float = 2.0  # Not counting the warm-up.
+    orm_jobs: int = 5_000
+    empty_jobs: int = 30_000
     latency_samples: int = 30
     rate_seconds: int = 5
     pruning_jobs: int = 60_000
     fleets: tuple[int, ...] = (1, 4, 16, 64)
     fleet_seconds: int = 18
     snapshot_jobs: int = 100_000
-    memory_rounds: int = 5
+    memory_rounds: int = 9
     jobs_per_child: int = 25
     monitored_jobs: int = 2_000_000
 
@@ -49,8 +50,8 @@ class WorkloadSizes:
 QUICK = WorkloadSizes(
     rounds=1,
     tuning_rounds=0,
+    min_sample_seconds=0.1,
     orm_jobs=200,
-    orm_seconds=0.5,
     empty_jobs=3_000,
     latency_samples=5,
     rate_seconds=2,
@@ -88,16 +89,23 @@ class BenchmarkRun:
         """Return a project with an empty database, which replaces that of the library's previous project."""
         return Project(library, self.copy(library, library), is_tuned=is_tuned, is_remote=is_remote)
 
-    def measure_rates(self, measurements: Mapping[str, Callable[[], float]], rounds: int) -> None:
-        """Record the jobs per second that each function returns, once per round, under the function's key.
+    def measure_rates(self, measurements: Mapping[str, Callable[[float], Sample]], rounds: int) -> None:
+        """Record the jobs per second that each function measures, once per round, under the function's key.
 
         Each round has its own random order, so that a slow spell of the machine favors no measurement. The
         disk's flush time varies too, so it is measured in every round.
+
+        A function's argument scales its backlog. If the jobs run out before `min_sample_seconds`, the sample is
+        repeated with a larger backlog, which later rounds keep.
         """
+        scales = dict.fromkeys(measurements, 1.0)
         for _ in range(rounds):
             self.results.add("flush", measure_flush_milliseconds(self.copy("flush")), "ms")
             for name in random.sample(list(measurements), len(measurements)):
-                self.results.add(name, measurements[name](), "jobs/s")
+                while (sample := measurements[name](scales[name])).seconds < self.sizes.min_sample_seconds:
+                    scales[name] *= 2
+                self.results.add(name, sample.rate, "jobs/s")
+                self.results.add("sample length", sample.seconds, "s")
 
 
 def describe_machine(server: str) -> dict[str, str]:

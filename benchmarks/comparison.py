@@ -11,10 +11,13 @@ from .bench import BenchmarkRun
 from .libraries import LIBRARIES, Tuning
 from .project import Project
 from .server import run_redis
-from .throughput import measure_orm_jobs, wait_for
+from .throughput import Sample, measure_orm_jobs, wait_for
 
 DEFAULTS = Tuning(workers=1, options="")
 WARM_UP_JOBS = 3
+# Both of Celery's workers use a pool of child processes by default.
+CELERY_POOL = Tuning(workers=1, options="--concurrency 2")
+CELERY_TASKS = {"acks_late=False": "insert_note", "acks_late=True": "insert_note_and_ack_late"}
 
 
 def measure_comparison(bench: BenchmarkRun) -> None:
@@ -43,6 +46,19 @@ def measure_comparison(bench: BenchmarkRun) -> None:
                 bench.results.add(f"latency/{library}/{label}/p95", p95, "ms")
 
 
+def measure_celery(bench: BenchmarkRun) -> None:
+    """Measure Celery's tasks on Redis and on this queue, with equal pools and persistent connections."""
+    measurements = {
+        f"celery/{library}/{option}": partial(
+            measure_throughput, bench, library, CELERY_POOL, task_name=task_name
+        )
+        for library in ("celery", "celery-pgqueue")
+        for option, task_name in CELERY_TASKS.items()
+    }
+    with run_redis():
+        bench.measure_rates(measurements, bench.sizes.rounds)
+
+
 def choose_tunings(bench: BenchmarkRun, label: str) -> dict[str, Tuning]:
     """Try all tunings for the configuration "tuned" or "remote", and return each library's fastest."""
     if not bench.sizes.tuning_rounds:
@@ -69,15 +85,22 @@ def choose_tunings(bench: BenchmarkRun, label: str) -> dict[str, Tuning]:
 
 
 def measure_throughput(
-    bench: BenchmarkRun, library: str, tuning: Tuning, *, is_remote: bool = False
-) -> float:
+    bench: BenchmarkRun,
+    library: str,
+    tuning: Tuning,
+    scale: float = 1,
+    *,
+    is_remote: bool = False,
+    task_name: str = "insert_note",
+) -> Sample:
     """Return how many ORM jobs a library runs per second."""
     return measure_orm_jobs(
         bench.create_project(library, is_tuned=tuning != DEFAULTS, is_remote=is_remote),
-        round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction),
+        round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction * scale),
+        task_name=task_name,
         options=tuning.options,
         workers=tuning.workers,
-        max_seconds=bench.sizes.orm_seconds,
+        seconds=bench.sizes.min_sample_seconds,
     )
 
 

@@ -62,7 +62,7 @@ LIBRARIES = {
         adapter="celery",
         apps=("django_pgqueue", "django_pgqueue.contrib.celery"),
         backend="django_pgqueue.backend.PgQueueBackend",
-        backlog_fraction=0.5,
+        backlog_fraction=0.3,
         worker="-m django runworker",
         # Like Celery's solo pool, the thread pool runs jobs in the worker's own process.
         tunings=(

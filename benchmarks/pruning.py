@@ -25,7 +25,7 @@ def measure_pruning(bench: BenchmarkRun) -> None:
     with connect(project.url) as connection:
         connection.execute(INSERT_OLD_JOBS, [old_jobs])
         connection.execute("VACUUM django_pgqueue_job")
-        finish_rate = measure_empty_jobs(project, new_jobs, project.get_worker_arguments())
+        finish_rate = measure_empty_jobs(project, new_jobs, project.get_worker_arguments()).rate
         remaining = fetch_value(connection, "SELECT count(*) FROM django_pgqueue_job WHERE task = 'old'")
     bench.results.add("pruning/finished", finish_rate, "jobs/s")
     bench.results.add("pruning/deleted", finish_rate * (old_jobs - remaining) / new_jobs, "jobs/s")

@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median, quantiles
 
 from .chart import render_chart
+from .comparison import CELERY_TASKS
 from .fleet import JOBS_PER_SECOND
 from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
@@ -31,6 +32,7 @@ LABELS = ("defaults", "tuned")
 OVERHEAD_ROWS = (
     ("ORM job, one slot", "insert", "The same function in a plain loop", "insert in a loop"),
     ("ORM job in `complete()`, one slot", "complete", "The ORM job, one slot", "insert"),
+    ("ORM job with `max_attempts=1`, one slot", "at most once", "The ORM job, one slot", "insert"),
     ("Empty job", "empty", "A plain psycopg loop", "empty in psycopg"),
     ("Empty job", "empty", f"PgQueuer with `{PGQUEUER_OPTIONS}`", "empty in PgQueuer"),
 )
@@ -64,6 +66,8 @@ def render_rounds(results: Results) -> str:
         f"The figures on this page come from one run. Throughput is the median of {rounds} rounds, "
         f"with the {spread} in parentheses."
     )
+    if lengths := results.samples.get("sample length"):
+        text += f" The shortest sample lasted {min(lengths):.1f} seconds."
     if "flush" in results.samples:
         text += f" A commit waited {format_range(results.samples['flush'])} ms for the disk."
     return text
@@ -116,6 +120,17 @@ def render_remote(results: Results) -> str:
     return render_table(("Queue", "Workers and options", title), rows)
 
 
+def render_celery(results: Results) -> str:
+    if not any(name.startswith("celery/") for name in results.samples):
+        return "The published run did not include this case."
+    rows = []
+    for option in CELERY_TASKS:
+        queue, redis = f"celery/celery-pgqueue/{option}", f"celery/celery/{option}"
+        samples = (results.samples[queue], results.samples[redis], results.ratios(queue, redis))
+        rows.append((f"`{option}`", *map(format_range, samples)))
+    return render_table(("Celery task", "Jobs/s on this queue", "Jobs/s with Redis", "Ratio"), rows)
+
+
 def render_overhead(results: Results) -> str:
     rows = [
         (
@@ -126,6 +141,7 @@ def render_overhead(results: Results) -> str:
             format_range(results.ratios(f"overhead/{name}", f"overhead/{baseline}")),
         )
         for title, name, baseline_title, baseline in OVERHEAD_ROWS
+        if f"overhead/{name}" in results.samples
     ]
     return render_table(("Workload", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
@@ -224,6 +240,7 @@ SECTIONS = {
     "summary": render_summary,
     "comparison": render_comparison,
     "remote": render_remote,
+    "celery": render_celery,
     "overhead": render_overhead,
     "memory": render_memory,
     "rate-limits": render_rate_limits,

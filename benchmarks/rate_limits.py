@@ -16,7 +16,7 @@ def measure_rate_limits(bench: BenchmarkRun) -> None:
     for rate, workers in CASES:
         starts = get_start_times(bench, rate, workers)
         peak = max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
-        bench.results.add(f"rate/{rate}/{workers}/mean", calculate_rate(starts), "starts/s")
+        bench.results.add(f"rate/{rate}/{workers}/mean", calculate_rate(starts).rate, "starts/s")
         bench.results.add(f"rate/{rate}/{workers}/peak", peak, "starts/s")
 
 

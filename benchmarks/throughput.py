@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from math import inf
+from typing import NamedTuple
 
 import psycopg
 
@@ -16,6 +16,8 @@ from .project import Project
 from .server import connect
 
 SETTLE_SECONDS = 0.4
+MIN_JOBS = 100
+WARM_UP_FRACTION = 0.1
 COUNT_BLOCKED = """
     SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'
 """
@@ -34,6 +36,13 @@ EMPTY_JOB_QUERIES = {
 }
 
 
+class Sample(NamedTuple):
+    """A rate in jobs per second, and the number of seconds over which it was measured."""
+
+    rate: float
+    seconds: float
+
+
 def measure_orm_jobs(
     project: Project,
     count: int,
@@ -41,12 +50,12 @@ def measure_orm_jobs(
     task_name: str = "insert_note",
     options: str = "",
     workers: int = 1,
-    max_seconds: float = inf,
-) -> float:
+    seconds: float,
+) -> Sample:
     """Enqueue `count` jobs that insert a row, and return how many the workers run per second.
 
     The rate comes from the timestamps of the inserted rows, so it is measured in the same way for every
-    library. The workers are stopped when all rows exist or after `max_seconds`.
+    library. The workers are stopped when all rows exist or when the sample has lasted `seconds`.
     """
     project.call("fill", count, task_name)
     with connect(project.url) as connection, connect(project.url) as gate:
@@ -57,17 +66,20 @@ def measure_orm_jobs(
             wait_for(lambda: fetch_value(connection, COUNT_BLOCKED) >= workers, processes)
             time.sleep(SETTLE_SECONDS)
             gate.execute("COMMIT")
-            deadline = time.monotonic() + max_seconds
+            deadline = time.monotonic() + seconds / (1 - WARM_UP_FRACTION)
 
             def is_finished() -> bool:
                 rows = fetch_value(connection, "SELECT count(*) FROM benchmarks_note")
-                return rows >= count or (time.monotonic() >= deadline and rows >= count / 10)
+                if rows >= count:
+                    return True
+                is_due = time.monotonic() >= deadline and rows >= MIN_JOBS
+                return is_due and get_insert_rate(connection).seconds >= seconds
 
             wait_for(is_finished, processes)
             return get_insert_rate(connection)
 
 
-def get_insert_rate(connection: psycopg.Connection) -> float:
+def get_insert_rate(connection: psycopg.Connection) -> Sample:
     """Return the rate at which notes were inserted. Raise RuntimeError if a job inserted its note twice."""
     rows = connection.execute("SELECT text, date_part('epoch', created_at) FROM benchmarks_note").fetchall()
     if duplicates := len(rows) - len({text for text, _ in rows}):
@@ -75,7 +87,7 @@ def get_insert_rate(connection: psycopg.Connection) -> float:
     return calculate_rate([created_at for _, created_at in rows])
 
 
-def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -> float:
+def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -> Sample:
     """Enqueue `count` empty jobs, and return how many one worker finishes per second."""
     unfinished_sql, _ = EMPTY_JOB_QUERIES[project.library]
     project.call("fill", count, "noop")
@@ -86,7 +98,7 @@ def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -
         return get_finish_rate(connection, project.library, count)
 
 
-def get_finish_rate(connection: psycopg.Connection, library: str, count: int) -> float:
+def get_finish_rate(connection: psycopg.Connection, library: str, count: int) -> Sample:
     """Return the rate at which empty jobs finished. Raise RuntimeError unless `count` jobs succeeded once."""
     _, finish_times_sql = EMPTY_JOB_QUERIES[library]
     times = [finished_at for (finished_at,) in connection.execute(finish_times_sql)]
@@ -95,10 +107,11 @@ def get_finish_rate(connection: psycopg.Connection, library: str, count: int) ->
     return calculate_rate(times)
 
 
-def calculate_rate(times: Sequence[float]) -> float:
+def calculate_rate(times: Sequence[float]) -> Sample:
     """Return the events per second, given their times. The first tenth is a warm-up and does not count."""
-    start = sorted(times)[len(times) // 10]
-    return sum(timestamp > start for timestamp in times) / (max(times) - start)
+    start = sorted(times)[int(len(times) * WARM_UP_FRACTION)]
+    seconds = max(times) - start
+    return Sample(sum(timestamp > start for timestamp in times) / seconds, seconds)
 
 
 def analyze_tables(connection: psycopg.Connection) -> None:

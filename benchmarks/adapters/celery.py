@@ -32,6 +32,11 @@ def insert_note(text):
     jobs.insert_note(text)
 
 
+@app.task(name="insert_note_and_ack_late", acks_late=True)
+def insert_note_and_ack_late(text):
+    jobs.insert_note(text)
+
+
 @app.task(name="record_start")
 def record_start(enqueued_at):
     jobs.record_start(enqueued_at)

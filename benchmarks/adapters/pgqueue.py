@@ -10,6 +10,11 @@ def insert_note_and_complete(context, text):
         jobs.insert_note(text)
 
 
+@task(max_attempts=1)
+def insert_note_at_most_once(text):
+    jobs.insert_note(text)
+
+
 @task(rate=Rate(100))
 def rate_100(text):
     jobs.record_start(text)
