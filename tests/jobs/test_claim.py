@@ -86,6 +86,17 @@ def test_queues_are_claimed_in_listed_order():
     )
 
 
+@pytest.mark.parametrize("take_jobs", [claim.claim, reclaim.reclaim])
+def test_locked_job_is_skipped_without_waiting(take_jobs):
+    locked, free = new_jobs(2)
+    if take_jobs is reclaim.reclaim:
+        expire(*claimed_ids(size=ClaimSize(limit=2)))
+    with session() as other, transaction.atomic(), connection.cursor() as cursor:
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+        cursor.execute("SET LOCAL lock_timeout = '5s'")
+        assert [lease.job_id for lease in take_jobs(worker="B")] == [free]
+
+
 @pytest.mark.parametrize("queues", [["a"], ["a", "b"], ["b", "a", "c"], None])
 def test_claim_locks_only_claimed_rows(queues):
     """LIMIT applies to each queue's scan and to the total, so no extra rows are locked."""
