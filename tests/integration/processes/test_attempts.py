@@ -1,4 +1,4 @@
-"""The table "What counts as an attempt" in docs/topics/retries.md, for jobs with one attempt and with several.
+"""The tables in docs/reference/attempts.md, for jobs with one attempt and with several.
 
 Some rows are tested elsewhere: a shutdown during a wait for the database and a lost session in test_reconnect.py, and
 lost claims and outcomes, early exits of children and missing event loops in tests/worker/.

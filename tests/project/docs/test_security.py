@@ -1,4 +1,4 @@
-"""The privileges in docs/topics/security.md are sufficient and necessary for each role."""
+"""The privileges in docs/reference/permissions.md are sufficient and necessary for each role."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from django_pgqueue.models import Job, Schedule, Worker
 from tests.support.harness import ProcessHarness
 from tests.support.tools import session
 
-PAGE = (Path(__file__).parents[3] / "docs/topics/security.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text()
 ROLES_SQL, GRANTS_SQL = re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
 ROLES = re.findall(r"CREATE ROLE shop_(\w+)", ROLES_SQL)
 (GRANT_CREATE_SQL,) = re.findall(r"^GRANT CREATE .*$", ROLES_SQL, re.MULTILINE)

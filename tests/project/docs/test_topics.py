@@ -18,6 +18,8 @@ from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject.shop.models import Order, Receipt
 
+from .blocks import ROOT
+
 
 def get_outcomes(**options) -> list[str]:
     return [attempt.outcome for attempt in run_jobs(**options)]
@@ -304,7 +306,8 @@ def test_security_page_examples_work(open_page, mailoutbox, tmp_path, monkeypatc
     assert "not a task" in notes[0]
     assert "TASK_MODULES" in notes[1]
 
-    table = page.path.read_text().partition("| Permission |")[2].partition("\n\n")[0]
+    reference = (ROOT / "docs/reference/permissions.md").read_text()
+    table = reference.partition("| Permission |")[2].partition("\n\n")[0]
     documented = set(re.findall(r"`(\w+)`", table))
     assert documented
     assert documented <= set(Permission.objects.values_list("codename", flat=True))
