@@ -29,7 +29,7 @@ from ..constants import State, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import transitions
-from ..operations.base import OperationResult, format_job_ids, limit_reasons
+from ..operations.base import OperationResult, build_job_unchanged_result, format_job_ids, limit_reasons
 from ..operations.jobs import JOB_RUNNING, delete_in_batches
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
@@ -460,7 +460,7 @@ def delete_jobs(job_admin: Any, request: HttpRequest, ids: list[int]) -> dict[in
     """Delete jobs until the time limit, record them in the admin's log, and return the results by job ID."""
     deadline = time.monotonic() + REQUEST_TIME_LIMIT.total_seconds()
     reason = gettext_noop("not processed within the time limit; run the action again")
-    results = dict.fromkeys(ids, OperationResult(accepted=False, message=reason))
+    results = dict.fromkeys(ids, build_job_unchanged_result(reason))
     batches = delete_in_batches(
         ids,
         by=request.user.get_username(),

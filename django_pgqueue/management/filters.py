@@ -126,7 +126,7 @@ def _parse_where_option(term: str) -> NameValueFilter:
     if condition.is_redacted():
         raise usage_error(
             f"--where cannot match {condition.name!r}, because its value is redacted. Filter by another argument,"
-            " or pass a queryset to a function such as operations.cancel_many()."
+            " or pass a queryset to a function such as operations.cancel()."
         )
     return condition
 

@@ -1,4 +1,4 @@
-"""Result types and argument validation shared by the operations on jobs."""
+"""The result type and argument validation shared by the operations on jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import TypeAlias, cast
+from typing import TypeAlias, TypeGuard, cast
 
 from django.utils import timezone
 from django.utils.translation import gettext_noop
@@ -22,35 +22,45 @@ JobReference: TypeAlias = "int | str | TaskResult | Job"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperationResult:
-    """The result of an operation on one job. It is truthy if the operation was accepted.
+    """The result of an operation on one job or on several. It is false if no job was changed.
+
+    A true result can still have skipped jobs. `str()` describes the result for a person.
 
     Attributes:
-        accepted: Whether the job was changed.
-        message: What was done, or why the job was not changed.
-        state: The job's current state. Empty if it is unknown or the job no longer exists.
-        holder: The ID of the job that has the same unique key, if that prevented the operation.
-        prerequisite: The ID of the earlier workflow step that prevented a retry.
+        message: What was done, or why not. For an iterable or a queryset, this is a summary of the counts.
+        outcomes: The number of changed jobs, by outcome, such as `"ready"` or `"cancellation requested"`.
+        skipped: The number of unchanged jobs, by reason, such as `"is running"` or `"no longer exists"`.
+        state: The job's current state. Empty if it is unknown or the job no longer exists, and for an iterable
+            or a queryset.
+        holder: The ID of the job that has the same unique key, if that prevented the operation. `None` for an
+            iterable or a queryset.
+        prerequisite: The ID of the earlier workflow step that prevented a retry. `None` for an iterable or a
+            queryset.
     """
 
-    accepted: bool
     message: str
+    outcomes: Mapping[str, int] = field(default_factory=dict, hash=False)
+    skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
     state: str = ""
     holder: int | None = None
     prerequisite: int | None = None
 
+    @property
+    def changed(self) -> int:
+        """The number of changed jobs."""
+        return sum(self.outcomes.values())
+
+    @property
+    def accepted(self) -> bool:
+        """Whether any job was changed."""
+        return bool(self)
+
     def __bool__(self) -> bool:
-        return self.accepted
+        return bool(self.outcomes)
 
     def __str__(self) -> str:
         other_id = self.holder or self.prerequisite
         return self.message if other_id is None else f"{self.message}: job {other_id}"
-
-
-# Messages are in English, because programs compare them. They are marked for the admin, which translates them.
-JOB_NOT_FOUND = OperationResult(accepted=False, message=gettext_noop("the job no longer exists"))
-# Another connection holds the row lock, for example in `context.fence()` or while running a transactional
-# task.
-JOB_LOCKED = OperationResult(accepted=False, message=gettext_noop("the job's row is locked; try again"))
 
 
 def build_job_changed_result(state: str) -> OperationResult:
@@ -59,13 +69,24 @@ def build_job_changed_result(state: str) -> OperationResult:
     If the job is still running, the operation was a cancellation request, and the message says so.
     """
     message = "cancellation requested" if state == State.RUNNING else str(state)
-    return OperationResult(accepted=True, message=message, state=str(state))
+    return OperationResult(message=message, outcomes={message: 1}, state=str(state))
 
 
-def build_job_unchanged_result(message: str, state: str, *, holder: int | None = None) -> OperationResult:
+def build_job_unchanged_result(
+    message: str, state: str = "", *, holder: int | None = None, prerequisite: int | None = None
+) -> OperationResult:
     """Return the result of an operation that left the job unchanged, with the reason in `message`."""
-    return OperationResult(accepted=False, message=message, state=state, holder=holder)
+    reason = f"{message}: job {prerequisite}" if prerequisite else message.removeprefix("the job ")
+    return OperationResult(
+        message=message, skipped={reason: 1}, state=state, holder=holder, prerequisite=prerequisite
+    )
 
+
+# Messages are in English, because programs compare them. They are marked for the admin, which translates them.
+JOB_NOT_FOUND = build_job_unchanged_result(gettext_noop("the job no longer exists"))
+# Another connection holds the row lock, for example in `context.fence()` or while running a transactional
+# task.
+JOB_LOCKED = build_job_unchanged_result(gettext_noop("the job's row is locked; try again"))
 
 _WRONG_STATE_MESSAGES: dict[str, str] = {
     State.SCHEDULED: gettext_noop("the job is scheduled"),
@@ -83,29 +104,6 @@ def build_wrong_job_state_result(state: str) -> OperationResult:
     return build_job_unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BulkResult:
-    """The result of an operation on several jobs.
-
-    Attributes:
-        changed: The number of changed jobs.
-        skipped: The number of unchanged jobs, by reason.
-        outcomes: The number of changed jobs, by outcome, such as `"ready"` or `"cancellation requested"`.
-    """
-
-    changed: int = 0
-    skipped: Mapping[str, int] = field(default_factory=dict)
-    outcomes: Mapping[str, int] = field(default_factory=dict)
-
-    def __str__(self) -> str:
-        text = "1 job changed" if self.changed == 1 else f"{self.changed} jobs changed"
-        if self.outcomes:
-            text += f" ({', '.join(f'{count} {outcome}' for outcome, count in self.outcomes.items())})"
-        return "; ".join([text, *(f"{count} skipped: {reason}" for reason, count in self.skipped.items())])
-
-
-# Removed from the reasons in BulkResult.skipped.
-REASON_PREFIX = "the job "
 MAX_REASONS = 10
 
 
@@ -122,23 +120,38 @@ def format_job_ids(ids: Iterable[int]) -> str:
     return ", ".join(names[:MAX_REASONS] + ["…"] * (len(names) > MAX_REASONS))
 
 
-def summarize_operation_results(results: Iterable[OperationResult]) -> BulkResult:
-    """Summarize the results of a bulk operation as counts of changed and skipped jobs, grouped by message."""
+def summarize_operation_results(results: Iterable[OperationResult]) -> OperationResult:
+    """Combine the results of single jobs into one result, which counts the changed and the skipped jobs."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
     prerequisites: dict[str, list[int]] = {}
     for result in results:
-        if result.accepted:
+        if result:
             outcomes[result.message] += 1
         elif result.prerequisite:
             prerequisites.setdefault(result.message, []).append(result.prerequisite)
         else:
-            skipped[result.message.removeprefix(REASON_PREFIX)] += 1
+            skipped.update(result.skipped)
     for message, ids in prerequisites.items():
         skipped[f"{message}: job {format_job_ids(ids)}"] = len(ids)
-    return BulkResult(
-        changed=outcomes.total(), skipped=limit_reasons(skipped), outcomes=dict(outcomes.most_common())
+    reasons = limit_reasons(skipped)
+    return OperationResult(
+        message=_format_summary(outcomes, reasons), outcomes=dict(outcomes.most_common()), skipped=reasons
     )
+
+
+def _format_summary(outcomes: Counter[str], skipped: Mapping[str, int]) -> str:
+    text = "1 job changed" if outcomes.total() == 1 else f"{outcomes.total()} jobs changed"
+    if outcomes:
+        text += f" ({', '.join(f'{count} {outcome}' for outcome, count in outcomes.most_common())})"
+    elif not skipped:
+        text += "; no jobs were selected"
+    return "; ".join([text, *(f"{count} skipped: {reason}" for reason, count in skipped.items())])
+
+
+def is_single_job(value: object) -> TypeGuard[JobReference]:
+    """Return whether `value` is a job ID, a `TaskResult` or a `Job`. A string is one ID, and a boolean is none."""
+    return isinstance(value, (int, str, Job, cast(type, TaskResult))) and not isinstance(value, bool)
 
 
 def get_job_id_and_database(
@@ -149,13 +162,13 @@ def get_job_id_and_database(
     `aliases` is the result of `iter_queue_databases()`. Raises `TypeError` unless `job` is an ID, a `TaskResult` or
     a `Job`, and `ValueError` if its database is ambiguous.
     """
+    if not is_single_job(job):
+        raise TypeError(f"Expected a job ID, TaskResult or Job instance, got {job!r:.100}.")
     if isinstance(job, Job):
         loaded_from = job.database if job.database in aliases else None  # Ignore a replica.
         if not (using or loaded_from) and len(candidates := get_task_backend_databases(job.backend)) == 1:
             loaded_from = candidates[0]
         return job.pk, choose_job_database(f"Job {job.pk}", loaded_from, using, aliases)
-    if isinstance(job, bool) or not isinstance(job, (int, str, cast(type, TaskResult))):
-        raise TypeError(f"Expected a job ID, TaskResult or Job instance, got {job!r:.100}.")
     if isinstance(job, int | str):
         return parse_row_id(job), choose_job_database(f"The job ID {job!r:.50}", None, using, aliases)
     return parse_row_id(job.id), choose_job_database(

@@ -1,14 +1,15 @@
 """Public operations that cancel, retry, reschedule, move or delete jobs, or revoke their leases.
 
-A single job is identified by its id, result or model instance. If its row stays locked, the result reports
-that it is locked. `by` names the actor in the job's events, and `using` is the alias of the queue's database.
+Each operation takes a single job, an iterable of jobs or a queryset. `by` names the actor in the jobs' events,
+and `using` is the alias of the queue's database.
 
 If the queue has several databases, results and model instances refer to their own database. An ID, or a queryset
 without `using()`, raises `ValueError` unless `using` is given or `use_database()` or a worker has selected one.
 
-The `*_many()` functions process jobs in id order, with one transaction per batch unless the caller has
-opened one. Committed batches remain if a later batch fails. Locked rows are skipped, then retried for up to
-ten seconds.
+An operation on a single job waits for the job's row lock. An iterable or a queryset is processed in ID order,
+with one transaction per batch unless the caller has opened one. Committed batches remain if a later batch fails.
+A batch must not wait while it holds other jobs' locks, so locked rows are skipped, then retried for up to ten
+seconds. If a row stays locked, the result says so.
 
 Deletion includes a job's failures, effects, events and rejections. It uses the ORM, so `on_delete` applies to
 the project's foreign keys.
@@ -35,12 +36,12 @@ from ..policies.workflows import unblock_or_cancel_dependents_on_commit
 from .base import (
     JOB_LOCKED,
     JOB_NOT_FOUND,
-    BulkResult,
     JobReference,
     OperationResult,
     build_job_unchanged_result,
     choose_job_database,
     get_job_id_and_database,
+    is_single_job,
     summarize_operation_results,
     validate_datetime_or_delay,
 )
@@ -62,254 +63,106 @@ from .transitions import (
 )
 
 if TYPE_CHECKING:
-    Jobs = QuerySet[Job, Any] | Iterable[JobReference]
+    Jobs = JobReference | Iterable[JobReference] | QuerySet[Job, Any]
 
 
-def cancel(
-    job: JobReference, /, *, force: bool = False, by: str = "", using: str | None = None
-) -> OperationResult:
-    """Cancel a waiting job, or request that a running job stop.
+def cancel(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | None = None) -> OperationResult:
+    """Cancel waiting jobs, and request that running jobs stop.
 
     Args:
-        job: A job ID, `TaskResult` or `Job` instance.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         force: Whether to interrupt a running job, as a timeout does. By default, the job stops at its next
             `context.check()`.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        A result with the message `"cancelled"` or `"cancellation requested"`, or the reason why the job was
-        not changed.
+        A result that counts the changed jobs, as `"cancelled"` or `"cancellation requested"`, and says why others
+        were skipped. It is false if none changed.
 
     Raises:
-        TypeError: If `job` has the wrong type.
+        TypeError: If `jobs` has the wrong type.
+        ValueError: If the jobs' database is ambiguous.
 
     Example:
         `operations.cancel(42, by="alice")`
     """
-    return _resolve_job_and_apply_operation(build_cancel_operation(force=force), job, by, using)
-
-
-def retry(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Run a done, failed or cancelled job again, with its attempt count reset.
-
-    Dependent jobs that were cancelled because of this job are retried too. The job is not changed if another
-    unfinished job has its unique key, if a prerequisite must be retried first or was deleted, or if the integration
-    that enqueued the job refuses retries.
-
-    Args:
-        job: A job ID, `TaskResult` or `Job` instance.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        Whether the job was changed and, if not, the reason.
-
-    Raises:
-        TypeError: If `job` has the wrong type.
-
-    Example:
-        `operations.retry(42, by="alice")`
-    """
-    return _resolve_job_and_apply_operation(RETRY_OPERATION, job, by, using)
-
-
-def run_now(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Make a scheduled job due immediately, skipping its delay or retry backoff.
-
-    The job still waits for any concurrency limit, rate limit or prerequisite jobs.
-
-    Args:
-        job: A job ID, `TaskResult` or `Job` instance.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        Whether the job was changed and, if not, the reason.
-
-    Raises:
-        TypeError: If `job` has the wrong type.
-    """
-    return _resolve_job_and_apply_operation(RUN_NOW_OPERATION, job, by, using)
-
-
-def reschedule(
-    job: JobReference, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
-) -> OperationResult:
-    """Change when a scheduled, blocked or ready job is due.
-
-    Args:
-        job: A job ID, `TaskResult` or `Job` instance.
-        run_after: A datetime, or a timedelta from now. A past datetime means immediately. A naive datetime
-            uses the current time zone.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        Whether the job was changed and, if not, the reason.
-
-    Raises:
-        TypeError: If `job` or `run_after` has the wrong type.
-        ValueError: If `run_after` is negative or out of range.
-
-    Example:
-        `operations.reschedule(42, timedelta(hours=1))`
-    """
-    return _resolve_job_and_apply_operation(
-        build_reschedule_operation(validate_datetime_or_delay(run_after)), job, by, using
-    )
-
-
-def move(
-    job: JobReference,
-    /,
-    *,
-    queue: str | None = None,
-    priority: int | None = None,
-    by: str = "",
-    using: str | None = None,
-) -> OperationResult:
-    """Change the queue or priority of a scheduled, blocked or ready job.
-
-    Args:
-        job: A job ID, `TaskResult` or `Job` instance.
-        queue: The new queue name. `None` keeps the current queue.
-        priority: The new priority, from -100 to 100. Higher runs first. `None` keeps the current priority.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        Whether the job was changed and, if not, the reason.
-
-    Raises:
-        TypeError: If an argument has the wrong type, or both `queue` and `priority` are `None`.
-        ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
-            setting.
-
-    Example:
-        `operations.move(42, queue="urgent", priority=10)`
-    """
-    return _resolve_job_and_apply_operation(
-        validate_and_build_move_operation(queue, priority), job, by, using
-    )
-
-
-def revoke_lease(
-    job: JobReference, /, *, generation: int, by: str = "", using: str | None = None
-) -> OperationResult:
-    """Revoke the lease of a running job and make the job ready immediately.
-
-    The worker is not stopped, but its later writes for the job are rejected. The attempt still counts, so a job on
-    its last attempt is left unchanged. A job whose cancellation was requested is cancelled instead. A
-    rate-limited job is blocked until its limit allows another start.
-
-    Args:
-        job: A job ID, TaskResult or Job instance.
-        generation: The job's generation (its claim counter) when you read the job. If the job has been
-            claimed again since then, it is left unchanged.
-        by: The name to record in Event.actor.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        Whether the lease was revoked and, if not, the reason.
-
-    Raises:
-        TypeError: If `job` has the wrong type.
-    """
-    return _resolve_job_and_apply_operation(REVOKE_LEASE_OPERATION, job, by, using, generation)
-
-
-def _resolve_job_and_apply_operation(
-    operation: JobOperation, job: JobReference, by: str, using: str | None, generation: int = ANY_GENERATION
-) -> OperationResult:
-    job_id, using = get_job_id_and_database(job, using, iter_queue_databases())
-    if job_id is None:
-        return JOB_NOT_FOUND
-    return apply_operation_to_job(
-        operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using
-    )
-
-
-def cancel_many(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | None = None) -> BulkResult:
-    """Cancel the waiting jobs in a queryset or list, and request that the running jobs stop.
-
-    Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
-        force: Whether to interrupt running jobs. See `cancel()`.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
-
-    Raises:
-        TypeError: If `jobs` has the wrong type.
-    """
     return _apply_operation_to_jobs(build_cancel_operation(force=force), jobs, by, using)
 
 
-def retry_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
-    """Retry the finished jobs in a queryset or list. If several share a unique key, only the first is retried.
+def retry(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Run done, failed or cancelled jobs again, with their attempt counts reset.
+
+    Dependent jobs that were cancelled because of a job are retried with it. A job is not changed if another
+    unfinished job has its unique key, if a prerequisite must be retried first or was deleted, or if the integration
+    that enqueued the job refuses retries. If several of the jobs share a unique key, only the oldest is retried.
 
     Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the changed jobs and says why others were skipped. It is false if none changed.
 
     Raises:
         TypeError: If `jobs` has the wrong type.
+        ValueError: If the jobs' database is ambiguous.
 
     Example:
-        `operations.retry_many(Job.objects.filter(state="failed", queue="emails"))`
+        `operations.retry(Job.objects.filter(state="failed", queue="emails"), by="alice")`
     """
     return _apply_operation_to_jobs(RETRY_OPERATION, jobs, by, using)
 
 
-def run_now_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
-    """Make the scheduled jobs in a queryset or list due immediately. See `run_now()`.
+def run_now(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Make scheduled jobs due immediately, skipping their delay or retry backoff.
+
+    A job still waits for any concurrency limit, rate limit or prerequisite jobs.
 
     Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the changed jobs and says why others were skipped. It is false if none changed.
 
     Raises:
         TypeError: If `jobs` has the wrong type.
+        ValueError: If the jobs' database is ambiguous.
     """
     return _apply_operation_to_jobs(RUN_NOW_OPERATION, jobs, by, using)
 
 
-def reschedule_many(
+def reschedule(
     jobs: Jobs, /, run_after: datetime | timedelta, *, by: str = "", using: str | None = None
-) -> BulkResult:
-    """Change when the scheduled, blocked and ready jobs in a queryset or list are due.
+) -> OperationResult:
+    """Change when scheduled, blocked or ready jobs are due.
 
     Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         run_after: A datetime, or a timedelta from now. A past datetime means immediately. A naive datetime
             uses the current time zone.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the changed jobs and says why others were skipped. It is false if none changed.
 
     Raises:
         TypeError: If `jobs` or `run_after` has the wrong type.
-        ValueError: If `run_after` is negative or out of range.
+        ValueError: If `run_after` is negative or out of range, or the jobs' database is ambiguous.
+
+    Example:
+        `operations.reschedule(42, timedelta(hours=1))`
     """
     return _apply_operation_to_jobs(
         build_reschedule_operation(validate_datetime_or_delay(run_after)), jobs, by, using
     )
 
 
-def move_many(
+def move(
     jobs: Jobs,
     /,
     *,
@@ -317,56 +170,92 @@ def move_many(
     priority: int | None = None,
     by: str = "",
     using: str | None = None,
-) -> BulkResult:
-    """Change the queue or priority of the scheduled, blocked and ready jobs in a queryset or list.
+) -> OperationResult:
+    """Change the queue or priority of scheduled, blocked or ready jobs.
 
     Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         queue: The new queue name. `None` keeps the current queue.
         priority: The new priority, from -100 to 100. Higher runs first. `None` keeps the current priority.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the changed jobs and says why others were skipped. It is false if none changed.
 
     Raises:
         TypeError: If an argument has the wrong type, or both `queue` and `priority` are `None`.
-        ValueError: If `priority` is out of range, or `queue` is invalid or not allowed by the `TASKS`
-            setting.
+        ValueError: If `priority` is out of range, `queue` is invalid or not allowed by the `TASKS`
+            setting, or the jobs' database is ambiguous.
+
+    Example:
+        `operations.move([42, 43], queue="urgent", priority=10)`
     """
     return _apply_operation_to_jobs(validate_and_build_move_operation(queue, priority), jobs, by, using)
 
 
-def revoke_lease_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
-    """Revoke the leases of the running jobs in a queryset or list. See `revoke_lease()`.
+def revoke_lease(
+    jobs: Jobs, /, *, generation: int | None = None, by: str = "", using: str | None = None
+) -> OperationResult:
+    """Revoke the leases of running jobs and make the jobs ready immediately.
 
-    A job that is claimed again after this function has read it is skipped.
+    The worker is not stopped, but its later writes for the job are rejected. The attempt still counts, so a job on
+    its last attempt is left unchanged. A job whose cancellation was requested is cancelled instead. A
+    rate-limited job is blocked until its limit allows another start.
 
     Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
+        generation: The job's generation (its claim counter) when you read the job. If the job has been
+            claimed again since then, it is left unchanged. Required for a single job, and not allowed for an
+            iterable or a queryset. For those, this function reads the current generations, and skips the jobs
+            that are claimed again afterwards.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the changed jobs and says why others were skipped. It is false if none changed.
 
     Raises:
-        TypeError: If `jobs` has the wrong type.
+        TypeError: If `jobs` has the wrong type, or `generation` is missing or not allowed.
+        ValueError: If the jobs' database is ambiguous.
+
+    Example:
+        `operations.revoke_lease(job, generation=job.generation)`
     """
-    return _apply_operation_to_jobs(REVOKE_LEASE_OPERATION, jobs, by, using)
+    if generation is None:
+        if is_single_job(jobs):
+            raise TypeError(
+                f"generation is required for a single job, got only {jobs!r:.100}. Pass the Job.generation"
+                " that you read, so that a newer claim keeps its lease."
+            )
+        generation = ANY_GENERATION
+    elif not is_single_job(jobs):
+        raise TypeError(
+            f"generation={generation!r} applies to a single job, got {type(jobs).__name__}."
+            " Omit generation, or make one call for each job."
+        )
+    return _apply_operation_to_jobs(REVOKE_LEASE_OPERATION, jobs, by, using, generation)
 
 
-def _apply_operation_to_jobs(operation: JobOperation, jobs: Jobs, by: str, using: str | None) -> BulkResult:
+def _apply_operation_to_jobs(
+    operation: JobOperation, jobs: Jobs, by: str, using: str | None, generation: int = ANY_GENERATION
+) -> OperationResult:
+    if is_single_job(jobs):
+        job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
+        if job_id is None:
+            return JOB_NOT_FOUND
+        return apply_operation_to_job(
+            operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using
+        )
     generations, using = _get_job_generations_and_database(jobs, using)
     batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
     return summarize_operation_results(result for batch in batches for result in batch.values())
 
 
 def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
-    """Convert a queryset or list of jobs to sorted `(job ID, claim counter)` pairs and a database alias.
+    """Convert a queryset or iterable of jobs to sorted `(job ID, claim counter)` pairs and a database alias.
 
-    IDs that match no job are kept, so that a bulk operation can report them as skipped. Malformed IDs are
+    IDs that match no job are kept, so that the operation can report them as skipped. Malformed IDs are
     replaced with 0, which matches no job.
     """
     databases = iter_queue_databases()
@@ -376,10 +265,10 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
         return iter_job_generations(jobs, using), using
     if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
         jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
-    if isinstance(jobs, (QuerySet, str, bytes)) or not isinstance(jobs, Iterable):
+    if isinstance(jobs, (QuerySet, bytes, bytearray, memoryview)) or not isinstance(jobs, Iterable):
         raise TypeError(
-            f"Expected a queryset of jobs or a list of job IDs, got {jobs!r:.100}."
-            " For a single job, use the function without the _many suffix."
+            f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
+            " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
         )
     references = [get_job_id_and_database(job, using, databases) for job in jobs]
     aliases = sorted({alias for _, alias in references}) or [get_queue_database(using)]
@@ -396,53 +285,37 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
 DELETE_BATCH_SIZE = 500
 # Seconds to wait before each deletion pass. Later passes retry the rows that were locked.
 LOCK_RETRY_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
-DELETED = OperationResult(accepted=True, message=gettext_noop("deleted"))
-JOB_PROTECTED = build_job_unchanged_result(gettext_noop("a foreign key protects the job from deletion"), "")
+DELETED = OperationResult(message=gettext_noop("deleted"), outcomes={"deleted": 1})
+JOB_PROTECTED = build_job_unchanged_result(gettext_noop("a foreign key protects the job from deletion"))
 JOB_RUNNING = build_job_unchanged_result(
     gettext_noop("the job is running: cancel it, and delete it after it has finished"), State.RUNNING
 )
 
 
-def delete(job: JobReference, /, *, by: str = "", using: str | None = None) -> OperationResult:
-    """Delete a job and its related records. A running job is not deleted.
+def delete(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> OperationResult:
+    """Delete jobs and their related records. Running jobs are not deleted.
 
-    The related records are the job's failures, events, rejected writes and results saved by `once()`. Jobs that
-    wait for the deleted job are cancelled, unless they allow it to fail.
+    The related records are a job's failures, events, rejected writes and results saved by `once()`. Jobs that
+    wait for a deleted job are cancelled, unless they allow it to fail.
 
     Args:
-        job: A job ID, `TaskResult` or `Job` instance.
+        jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         by: The name to include in the log message.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
-        Whether the job was deleted and, if not, the reason.
-
-    Raises:
-        TypeError: If `job` has the wrong type.
-    """
-    job_id, using = get_job_id_and_database(job, using, iter_queue_databases())
-    if job_id is None:
-        return JOB_NOT_FOUND
-    (result,) = (
-        result for batch in delete_in_batches([job_id], by=by, using=using) for result in batch.values()
-    )
-    return result
-
-
-def delete_many(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> BulkResult:
-    """Delete the jobs in a queryset or list, skipping running jobs. See `delete()`.
-
-    Args:
-        jobs: A queryset of `Job`, or an iterable of job IDs, results or `Job` instances.
-        by: The name to include in the log message.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        The number of changed jobs, and the number of skipped jobs by reason.
+        A result that counts the deleted jobs and says why others were skipped. It is false if none was deleted.
 
     Raises:
         TypeError: If `jobs` has the wrong type.
+        ValueError: If the jobs' database is ambiguous.
     """
+    if is_single_job(jobs):
+        job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
+        if job_id is None:
+            return JOB_NOT_FOUND
+        *_, last_batch = delete_in_batches([job_id], by=by, using=using)
+        return last_batch[job_id]
     generations, using = _get_job_generations_and_database(jobs, using)
     batches = delete_in_batches(array("q", (job_id for job_id, _ in generations)), by=by, using=using)
     return summarize_operation_results(result for batch in batches for result in batch.values())
@@ -456,7 +329,7 @@ def delete_in_batches(
     keep_history: bool = False,
     on_delete: Callable[[list[Job]], object] = lambda jobs: None,
 ) -> Generator[Mapping[int, OperationResult]]:
-    """Delete jobs for `delete()`, `delete_many()` and the admin, and yield each committed batch's results.
+    """Delete jobs for `delete()` and the admin, and yield each committed batch's results.
 
     `keep_history` keeps the jobs' `Event` and `Rejection` rows. `on_delete` is called with the deleted jobs at the
     end of each batch's transaction. Only their IDs and tasks are available.
@@ -470,7 +343,7 @@ def delete_in_batches(
                 batch = ids[start : start + DELETE_BATCH_SIZE]
                 results = _delete_batch(batch, using, keep_history, on_delete)
                 locked += (job_id for job_id in batch if job_id not in results)
-                count += sum(result.accepted for result in results.values())
+                count += sum(result.changed for result in results.values())
                 yield results
             if not locked:
                 return

@@ -355,7 +355,7 @@ def _refuse_jobs_with_failed_prerequisites(
     causes = find_failed_prerequisites(ids, using=using) if operation is RETRY_OPERATION else {}
     failed, deleted = gettext_noop("retry its prerequisite first"), gettext_noop("a prerequisite was deleted")
     return {
-        job_id: OperationResult(accepted=False, message=failed if state else deleted, prerequisite=need_id)
+        job_id: build_job_unchanged_result(failed if state else deleted, prerequisite=need_id)
         for job_id, (state, need_id) in causes.items()
     }
 

@@ -165,7 +165,8 @@ def test_retry_of_a_later_step_names_the_job_to_retry(superuser_client: Client, 
     consumer.fail(claim_one(), ValueError())
     reason = f"retry its prerequisite first: job {first.id}"
     assert str(operations.retry(last)) == reason
-    assert operations.retry_many([middle, last]).skipped == {reason: 2}
+    assert operations.retry(last).skipped == {reason: 1}
+    assert operations.retry([middle, last]).skipped == {reason: 2}
     assert run_action(superuser_client, "retry_jobs", Job.objects.get(pk=last.id)) == [
         f"Retry: 1 job was not changed: {reason}."
     ]
@@ -176,15 +177,13 @@ def test_retry_of_a_later_step_names_the_job_to_retry(superuser_client: Client, 
     page = superuser_client.get(get_job_url(last))
     assert f"To run this job, first retry job {first.id}" in get_page_text(page)
     assert b"/retry/" not in page.content
-    assert operations.retry_many([first, middle, last]).outcomes == {"ready": 1, "blocked": 2}
+    assert operations.retry([first, middle, last]).outcomes == {"ready": 1, "blocked": 2}
 
 
 def test_deleted_prerequisite_prevents_a_retry(superuser_client: Client) -> None:
     first, _, last = chain(report.s(), fetch.s(), fetch.s()).enqueue()
     operations.delete(first)
-    assert operations.retry_many(Job.objects.all()).skipped == {
-        f"a prerequisite was deleted: job {first.id}": 2
-    }
+    assert operations.retry(Job.objects.all()).skipped == {f"a prerequisite was deleted: job {first.id}": 2}
     assert f"because job {first.id} was deleted" in get_page_text(superuser_client.get(get_job_url(last)))
     Prerequisite.objects.update(allow_failure=True)
     assert operations.retry(last).state == "ready"
@@ -203,10 +202,10 @@ def test_steps_of_many_workflows_are_refused_in_one_message(
     superuser_client: Client, run_action: Any
 ) -> None:
     first_ids = [chain(report.s(), fetch.s()).enqueue()[0].id for _ in range(12)]
-    operations.cancel_many(first_ids)
+    operations.cancel(first_ids)
     steps = Job.objects.exclude(pk__in=first_ids)
     reason = f"retry its prerequisite first: job {', '.join(first_ids[:10])}, …"
-    assert operations.retry_many(steps).skipped == {reason: 12}
+    assert operations.retry(steps).skipped == {reason: 12}
     assert run_action(superuser_client, "retry_jobs", *steps) == [
         f"Retry: 12 jobs were not changed: {reason}."
     ]

@@ -50,10 +50,10 @@ def result(shards):
         lambda result: pickle.loads(pickle.dumps(result)).cancel(),
         lambda result: operations.cancel(Job.objects.using("other").get()),
         lambda result: operations.cancel(result.id, using="other"),
-        lambda result: operations.cancel_many([result]),
-        lambda result: operations.cancel_many(Job.objects.using("other")),
+        lambda result: operations.cancel([result]),
+        lambda result: operations.cancel(Job.objects.using("other")),
         use_database("other")(lambda result: operations.cancel(result.id)),
-        use_database("other")(lambda result: operations.cancel_many(Job.objects.all())),
+        use_database("other")(lambda result: operations.cancel(Job.objects.all())),
         use_database("default")(operations.cancel),
     ],
 )
@@ -78,14 +78,21 @@ def test_result_is_refreshed_from_its_own_database(result, settings, is_listed):
         echo.get_result,
         operations.cancel,
         operations.delete,
-        lambda job_id: operations.retry_many([job_id]),
-        lambda job_id: operations.delete_many(Job.objects.filter(pk=job_id)),
+        lambda job_id: operations.retry([job_id]),
+        lambda job_id: operations.delete(Job.objects.filter(pk=job_id)),
         lambda job_id: operations.cancel(Job(pk=job_id)),
     ],
 )
 def test_bare_id_is_an_error(result, use_id):
     with pytest.raises(ValueError, match="is ambiguous, because each of the databases default, other"):
         use_id(result.id)
+    assert get_states() == [["ready"], ["ready"]]
+
+
+def test_jobs_of_different_databases_are_an_error(result):
+    with pytest.raises(ValueError, match="Make one call for each database"):
+        operations.cancel([result, Job.objects.using("default").get()])
+    assert not operations.cancel([])
     assert get_states() == [["ready"], ["ready"]]
 
 

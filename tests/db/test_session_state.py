@@ -138,7 +138,7 @@ def use_the_queue(context: JobContext) -> None:
     operations.move(result.id, queue="default")
     operations.cancel(result.id)
     operations.retry(result.id)
-    operations.cancel_many(Job.objects.exclude(pk=context.job_id))
+    operations.cancel(Job.objects.exclude(pk=context.job_id))
     (
         operations.queue_status(),
         operations.overview(),

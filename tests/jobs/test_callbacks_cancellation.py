@@ -122,7 +122,7 @@ def test_bulk_cancellation_inserts_callbacks_in_batches(django_assert_max_num_qu
     Job.objects.update(payload=add_flag(Job.objects.earliest("pk").payload))
     ids = list(Job.objects.order_by("pk").values_list("pk", flat=True))
     with django_assert_max_num_queries(20):
-        assert operations.cancel_many(Job.objects.all()).changed == 1500
+        assert operations.cancel(Job.objects.all()).changed == 1500
     assert sorted(get_callbacks()) == [(job_id, "reports") for job_id in ids]
 
 

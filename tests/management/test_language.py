@@ -225,7 +225,7 @@ def test_system_check_messages_are_not_translated(settings: Any) -> None:
 
 def test_retry_and_cancel_messages_are_not_translated(db: None) -> None:
     assert str(operations.retry(new_job())) == "the job is ready"
-    assert str(operations.cancel_many(Job.objects.all())) == "1 job changed (1 cancelled)"
+    assert str(operations.cancel(Job.objects.all())) == "1 job changed (1 cancelled)"
 
 
 @task

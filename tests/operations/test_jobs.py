@@ -155,7 +155,7 @@ def test_move_changes_queue_and_priority_and_records_event() -> None:
 def test_move_preserves_state_limit_and_unique_key() -> None:
     blocked = new_job(state="blocked", limit_key="tenant-42", limit_concurrency=1)
     later = new_job(state="scheduled", run_after=timezone.now() + HOUR, unique_key="k")
-    changes = operations.move_many(Job.objects.all(), queue="receipts", priority=7)
+    changes = operations.move(Job.objects.all(), queue="receipts", priority=7)
     assert changes.outcomes == {"blocked": 1, "scheduled": 1}
     assert (row(blocked).limit_key, row(later).unique_key) == ("tenant-42", "k")
     assert set(Job.objects.values_list("queue", "priority")) == {("receipts", 7)}
@@ -245,7 +245,7 @@ def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.Monk
     consumer.complete(held[0])
     new_jobs(20)
     new_jobs(2, task="other")
-    changes = operations.cancel_many(Job.objects.exclude(task="other"), by="anna")
+    changes = operations.cancel(Job.objects.exclude(task="other"), by="anna")
     assert (changes.changed, changes.skipped) == (22, {"has already finished as done": 1})
     assert changes.outcomes == {"cancelled": 20, "cancellation requested": 2}
     assert str(changes) == (
@@ -253,28 +253,28 @@ def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.Monk
     )
     assert Event.objects.filter(actor="anna").count() == 22
     assert Job.objects.ready().count() == 2
-    assert str(operations.run_now_many(Job.objects.none())) == "0 jobs changed"
+    assert str(operations.run_now(Job.objects.none())) == "0 jobs changed; no jobs were selected"
 
 
-def test_every_operation_has_bulk_variant() -> None:
+def test_every_operation_accepts_queryset() -> None:
     new_jobs(2, max_attempts=2)
     jobs = Job.objects.all()
-    assert operations.reschedule_many(jobs, run_after=HOUR).outcomes == {"scheduled": 2}
-    assert operations.run_now_many(jobs).outcomes == {"ready": 2}
-    assert operations.move_many(jobs, priority=5).outcomes == {"ready": 2}
+    assert operations.reschedule(jobs, run_after=HOUR).outcomes == {"scheduled": 2}
+    assert operations.run_now(jobs).outcomes == {"ready": 2}
+    assert operations.move(jobs, priority=5).outcomes == {"ready": 2}
     claim.claim(worker="A", size=ClaimSize(limit=2))
-    assert operations.revoke_lease_many(jobs).outcomes == {"ready": 2}
-    assert operations.cancel_many(jobs).outcomes == {"cancelled": 2}
-    assert operations.retry_many(jobs).outcomes == {"ready": 2}
-    assert operations.retry_many(jobs).skipped == {"is ready": 2}
-    assert operations.delete_many(jobs).outcomes == {"deleted": 2}
+    assert operations.revoke_lease(jobs).outcomes == {"ready": 2}
+    assert operations.cancel(jobs).outcomes == {"cancelled": 2}
+    assert operations.retry(jobs).outcomes == {"ready": 2}
+    assert operations.retry(jobs).skipped == {"is ready": 2}
+    assert operations.delete(jobs).outcomes == {"deleted": 2}
 
 
 def test_bulk_operation_evaluates_sliced_queryset_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cancelled jobs drop out of the queryset, so evaluating the slice again would select other jobs."""
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     ids = new_jobs(6)
-    assert operations.cancel_many(Job.objects.ready().order_by("-pk")[:4]).changed == 4
+    assert operations.cancel(Job.objects.ready().order_by("-pk")[:4]).changed == 4
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[:2])
 
 
@@ -294,21 +294,21 @@ def test_bulk_operation_selects_its_jobs_before_changing_any(
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     monkeypatch.setattr(transitions, "FETCH_SIZE", 2)
     ids = new_jobs(9)
-    assert operations.cancel_many(jobs()).changed == count
+    assert operations.cancel(jobs()).changed == count
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
 
 
 @pytest.mark.parametrize(
     ("operation", "options", "columns"),
     [
-        (operations.cancel_many, {}, {}),
-        (operations.delete_many, {}, {}),
-        (operations.move_many, {"priority": 5}, {}),
-        (operations.reschedule_many, {"run_after": HOUR}, {}),
-        (operations.retry_many, {}, {"state": "failed"}),
-        (operations.run_now_many, {}, {"state": "scheduled"}),
+        (operations.cancel, {}, {}),
+        (operations.delete, {}, {}),
+        (operations.move, {"priority": 5}, {}),
+        (operations.reschedule, {"run_after": HOUR}, {}),
+        (operations.retry, {}, {"state": "failed"}),
+        (operations.run_now, {}, {"state": "scheduled"}),
         (
-            operations.revoke_lease_many,
+            operations.revoke_lease,
             {},
             {"state": "running", "generation": 3, "lease_until": timezone.now()},
         ),
@@ -325,21 +325,100 @@ def test_bulk_operation_accepts_list_and_reports_unknown_ids(
 
 def test_bulk_operation_accepts_results_of_bulk_enqueue() -> None:
     results = succeed.enqueue_many([(), ()])
-    assert operations.cancel_many(results).changed == 2
-    assert operations.retry_many(results.ids, using="default").changed == 2
+    assert operations.cancel(results).changed == 2
+    assert operations.retry(results.ids, using="default").changed == 2
 
 
 def test_bulk_operation_accepts_job_ids_from_nullable_column_of_another_model() -> None:
     Schedule.objects.create(name="with job", last_job_id=succeed.enqueue().id)
     Schedule.objects.create(name="without job")
-    assert operations.cancel_many(Schedule.objects.values_list("last_job_id", flat=True)).changed == 1
+    assert operations.cancel(Schedule.objects.values_list("last_job_id", flat=True)).changed == 1
 
 
-def test_bulk_operation_rejects_single_id_and_other_querysets() -> None:
-    operations.cancel(succeed.enqueue())  # Creates an event.
-    for wrong in (12, "12", Event.objects.all()):
-        with pytest.raises(TypeError, match="Expected a queryset of jobs"):
-            operations.cancel_many(wrong)  # type: ignore[arg-type]
+@pytest.mark.parametrize("operation", [operations.cancel, operations.delete])
+def test_value_that_is_not_a_job_is_rejected_before_any_change(operation: Any) -> None:
+    job_id = new_job(id=1)
+    operations.move(job_id, priority=1)  # Creates an event.
+    for wrong in (True, 1.0, b"\x01", bytearray([1]), Job.objects, Event.objects.get(), Event.objects.all()):
+        with pytest.raises(TypeError, match="Expected a job ID, .* or a queryset of jobs"):
+            operation(wrong)
+    for items in ([job_id, True], [job_id, None], [[job_id]], Event.objects.values_list("job_id")):
+        with pytest.raises(TypeError, match="Expected a job ID, TaskResult or Job instance, got"):
+            operation(items)
+    assert row(job_id).state == "ready"
+
+
+@pytest.mark.parametrize("operation", [operations.cancel, operations.delete])
+def test_string_is_one_id_and_not_an_iterable_of_digits(operation: Any) -> None:
+    for job_id in (1, 2, 12):
+        new_job(id=job_id)
+    assert operation("12").changed == 1
+    assert set(Job.objects.ready().values_list("pk", flat=True)) == {1, 2}
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        pytest.param(lambda job_id: job_id, id="id"),
+        pytest.param(lambda job_id: (each for each in [job_id, str(job_id), row(job_id)]), id="generator"),
+        pytest.param(lambda job_id: Job.objects.values_list("pk", flat=True)[:1], id="sliced-ids"),
+        pytest.param(lambda job_id: Job.objects.values("task"), id="values"),
+    ],
+)
+def test_result_has_the_same_counts_however_the_job_is_given(select: Any) -> None:
+    job_id = new_job()
+    results = [each(select(job_id)) for each in (operations.retry, operations.cancel, operations.delete)]
+    assert {type(result) for result in results} == {operations.OperationResult}
+    assert [(bool(result), result.changed, result.outcomes, result.skipped) for result in results] == [
+        (False, 0, {}, {"is ready": 1}),
+        (True, 1, {"cancelled": 1}, {}),
+        (True, 1, {"deleted": 1}, {}),
+    ]
+
+
+def test_result_for_several_jobs_is_false_only_if_none_changed() -> None:
+    results = [operations.cancel(jobs) for jobs in ([], [0], [0, new_job()])]
+    assert [(bool(result), result.message) for result in results] == [
+        (False, "0 jobs changed; no jobs were selected"),
+        (False, "0 jobs changed; 1 skipped: no longer exists"),
+        (True, "1 job changed (1 cancelled); 1 skipped: no longer exists"),
+    ]
+
+
+def test_all_batches_roll_back_with_the_callers_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
+    new_jobs(3)
+    with transaction.atomic():
+        assert operations.cancel(Job.objects.all()).changed == 3
+        transaction.set_rollback(True)
+    assert (Job.objects.ready().count(), Event.objects.count()) == (3, 0)
+
+
+def test_revoke_lease_requires_generation_for_one_job_and_refuses_it_for_several() -> None:
+    job_id = new_job(max_attempts=3)
+    claim_one()
+    for job in (job_id, str(job_id), row(job_id)):
+        with pytest.raises(TypeError, match="generation is required for a single job"):
+            operations.revoke_lease(job)
+    for jobs in ([job_id], Job.objects.all()):
+        with pytest.raises(TypeError, match="generation=1 applies to a single job"):
+            operations.revoke_lease(jobs, generation=1)
+    assert row(job_id).state == "running"
+
+
+def test_revoking_several_leases_skips_job_that_is_claimed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = new_jobs(2, max_attempts=3)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
+
+    def reclaim_after_reading(*args: Any) -> list[tuple[int, int]]:
+        generations = list(transitions.iter_job_generations(*args))
+        expire(second)
+        reclaim.reclaim(worker="B")
+        return generations
+
+    monkeypatch.setattr(operations_jobs, "iter_job_generations", reclaim_after_reading)
+    assert operations.revoke_lease(Job.objects.all()).skipped == {"has been claimed again": 1}
+    assert (row(first).state, row(second).state) == ("ready", "running")
 
 
 def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -362,7 +441,7 @@ def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.Mon
         )
     try:
         free = new_job()
-        changes = operations.delete_many(Job.objects.filter(pk__in=[held, free]))
+        changes = operations.delete(Job.objects.filter(pk__in=[held, free]))
         assert (changes.changed, dict(changes.skipped)) == (
             1,
             {"a foreign key protects the job from deletion": 1},

@@ -54,7 +54,7 @@ def run_command(*args: str) -> str:
 DELETIONS: dict[str, Callable[[], object]] = {
     "worker": lambda: JobPruner(using="default", rules=get_retention_rules(Options())).run_once(),
     "prune command": lambda: run_command("prune"),
-    "operations": lambda: operations.delete_many(Job.objects.all()),
+    "operations": lambda: operations.delete(Job.objects.all()),
     "model": lambda: [job.delete() for job in Job.objects.all()],
     "queryset": lambda: Job.objects.filter(failures=None).delete(),
 }

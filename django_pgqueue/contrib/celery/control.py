@@ -120,7 +120,7 @@ def _cancel_waiting_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
         if not report:  # Only a chord's members, which cannot be retried, must still be reported.
             others = Job.objects.using(jobs.db).filter(pk__in=ids).exclude(payload__has_key="retry_refusal")
             skip_callbacks_on_cancellation(others)
-        return operations.cancel_many(ids, by=ACTOR, using=jobs.db).changed
+        return operations.cancel(ids, by=ACTOR, using=jobs.db).changed
 
 
 # Revoking.
@@ -143,7 +143,7 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
                 running_id = (headers or {})[EXTERNAL_ID_HEADER]
                 running_ids.add(running_id)
                 if running_id in ids_to_terminate:
-                    operations.cancel_many([pk], force=True, by=ACTOR, using=using)
+                    operations.cancel([pk], force=True, by=ACTOR, using=using)
     # The result says so immediately, even if no worker is running. A worker later tells the task's chord and receivers.
     result_backend = internals.get_current_app().backend
     if internals.stores_results(result_backend):

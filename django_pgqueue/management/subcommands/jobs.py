@@ -68,7 +68,7 @@ class BulkJobAction(NamedTuple):
     The action selects jobs in `default_states` unless the user passes job IDs or `--state`.
     """
 
-    operation: Callable[..., operations.BulkResult]
+    operation: Callable[..., operations.OperationResult]
     default_states: tuple[State, ...]
     help: str
     examples: tuple[str, ...]
@@ -76,37 +76,37 @@ class BulkJobAction(NamedTuple):
 
 BULK_ACTIONS = {
     "cancel": BulkJobAction(
-        operations.cancel_many,
+        operations.cancel,
         UNFINISHED_STATES,
         "Cancel waiting jobs, and request cancellation of running jobs.",
         ("42 --force", "--where customer_id=4", "--queue-name emails --dry-run"),
     ),
     "retry": BulkJobAction(
-        operations.retry_many,
+        operations.retry,
         (State.FAILED,),
         "Run finished jobs again, with a full set of attempts. Jobs that succeeded require --state done.",
         ("42 43", "--task send_receipt"),
     ),
     "run-now": BulkJobAction(
-        operations.run_now_many, (State.SCHEDULED,), "Make scheduled jobs ready immediately.", ("42",)
+        operations.run_now, (State.SCHEDULED,), "Make scheduled jobs ready immediately.", ("42",)
     ),
     "reschedule": BulkJobAction(
-        operations.reschedule_many, WAITING_STATES, "Change when waiting jobs run.", ("42 --run-after 2h",)
+        operations.reschedule, WAITING_STATES, "Change when waiting jobs run.", ("42 --run-after 2h",)
     ),
     "move": BulkJobAction(
-        operations.move_many,
+        operations.move,
         WAITING_STATES,
         "Change the queue or priority of waiting jobs.",
         ("42 --to-priority 10", "--queue-name default --to-queue reports"),
     ),
     "revoke-lease": BulkJobAction(
-        operations.revoke_lease_many,
+        operations.revoke_lease,
         (State.RUNNING,),
         "Revoke the leases of running jobs and make the jobs ready. The current attempt still counts.",
         ("42",),
     ),
     "delete": BulkJobAction(
-        operations.delete_many,
+        operations.delete,
         (),
         "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
         ("--state failed --older-than 3d", "--where tenant=42 --dry-run"),

@@ -20,7 +20,7 @@ CALLS = 25
 
 
 def run_next_attempts(site: Site) -> None:
-    site.run("operations.run_now_many(Job.objects.filter(state='scheduled')).changed")
+    site.run("operations.run_now(Job.objects.filter(state='scheduled')).changed")
     wait_until_idle(site)
 
 
@@ -73,7 +73,7 @@ def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: s
     assert "retried" not in site.run("pgqueue('jobs', 'list', '--task', name)", name=NATIVE)
     site.run("pgqueue('audit')")
     refused = site.run(
-        "dict(operations.retry_many(Job.objects.filter(task='celery:late', result='RETRY')).skipped)"
+        "dict(operations.retry(Job.objects.filter(task='celery:late', result='RETRY')).skipped)"
     )
     assert sum(refused.values()) == 2 * CALLS and len(refused) == 11
 
@@ -147,7 +147,7 @@ def test_operator_cannot_retry_while_celerys_retry_waits(each_site: Site, key: s
     pointer = f"next attempt is job {second.id}."
 
     assert pointer in site.run("operations.retry(id).message", id=first.id)
-    assert pointer in site.run("str(operations.retry_many([id]))")
+    assert pointer in site.run("str(operations.retry([id]))")
     with pytest.raises(ClientError, match="Some jobs were not changed"):
         site.run("pgqueue('jobs', 'retry', str(id), '--state=done')")
     page = get_page(site, f"{JOBS}{first.id}/change/")

@@ -213,16 +213,16 @@ def change_jobs():
     first, dependent = enqueue_chain()
     ids = [first, *new_jobs(2), *new_jobs(1, unique_key="key")]
     for batch in (ids, ids[:1]):
-        operations.reschedule_many(batch, HOUR)
-        operations.run_now_many(batch)
-        operations.move_many(batch, priority=1)
+        operations.reschedule(batch, HOUR)
+        operations.run_now(batch)
+        operations.move(batch, priority=1)
         claim.claim(worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=4))
-        operations.revoke_lease_many(batch)
-        operations.cancel_many(batch)
+        operations.revoke_lease(batch)
+        operations.cancel(batch)
         workflows.cancel_dependents([first], using=DB)
-        operations.retry_many(batch)
-        operations.revoke_lease_many(ids)
-    assert operations.delete_many([*ids, dependent]).changed == 5
+        operations.retry(batch)
+        operations.revoke_lease(ids)
+    assert operations.delete([*ids, dependent]).changed == 5
 
 
 # The worker loop prepares its statements, except behind a pooler. Other connections plan each execution.

@@ -50,9 +50,7 @@ def test_concurrent_bulk_retry_and_enqueue_create_no_duplicate_jobs(
         for number in reversed(range(ROUNDS)):
             enqueue(EnqueueRequest(**params, max_attempts=1, backend="default", unique_key=f"k{number}"))
 
-    changes, _ = run_concurrently(
-        lambda: operations.retry_many(Job.objects.filter(state="failed")), enqueue_all
-    )
+    changes, _ = run_concurrently(lambda: operations.retry(Job.objects.filter(state="failed")), enqueue_all)
     assert changes.changed + sum(changes.skipped.values()) == ROUNDS
     assert set(changes.skipped) <= {"another unfinished job has the same unique key"}
     keys = list(Job.objects.filter(state__in=UNFINISHED_STATES).values_list("unique_key", flat=True))
@@ -64,7 +62,7 @@ def test_concurrent_bulk_cancels_cancel_each_job_once(monkeypatch: pytest.Monkey
     new_jobs(100)
     jobs = Job.objects.all()
     results = run_concurrently(
-        lambda: operations.cancel_many(jobs), lambda: operations.cancel_many(jobs.order_by("-pk"))
+        lambda: operations.cancel(jobs), lambda: operations.cancel(jobs.order_by("-pk"))
     )
     assert sum(changes.changed for changes in results) == 100
     assert {reason for changes in results for reason in changes.skipped} <= {

@@ -108,11 +108,11 @@ def run_random_operation() -> None:
     finished_jobs = Job.objects.filter(state__in=(State.DONE, State.FAILED, State.CANCELLED))
     random.choice(
         (
-            lambda: operations.retry_many(finished_jobs),
+            lambda: operations.retry(finished_jobs),
             lambda: [operations.retry(job) for job in finished_jobs.order_by("?")[:2]],
-            lambda: operations.run_now_many(Job.objects.all()),
-            lambda: operations.reschedule_many(Job.objects.all(), timedelta(milliseconds=5)),
-            lambda: operations.revoke_lease_many(Job.objects.all()),
+            lambda: operations.run_now(Job.objects.all()),
+            lambda: operations.reschedule(Job.objects.all(), timedelta(milliseconds=5)),
+            lambda: operations.revoke_lease(Job.objects.all()),
             lambda: [operations.cancel(job) for job in Job.objects.order_by("?")[:1]],
         )
     )()
