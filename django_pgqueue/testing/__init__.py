@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .assertions import assert_enqueued, assert_not_enqueued, enqueued
     from .backend import ImmediateBackend
-    from .faults import assert_idempotent, crash, lose_lease, run_twice
+    from .faults import assert_idempotent
     from .runner import Attempt, Attempts, Outcome, arun_jobs, run_jobs
     from .schedules import fire_schedule
 
@@ -29,12 +29,9 @@ _EXPORT_MODULES = {
     "assert_enqueued": ".assertions",
     "assert_not_enqueued": ".assertions",
     "assert_idempotent": ".faults",
-    "crash": ".faults",
     "enqueued": ".assertions",
     "fire_schedule": ".schedules",
-    "lose_lease": ".faults",
     "run_jobs": ".runner",
-    "run_twice": ".faults",
 }
 
 __all__ = [
@@ -46,12 +43,9 @@ __all__ = [
     "assert_enqueued",
     "assert_idempotent",
     "assert_not_enqueued",
-    "crash",
     "enqueued",
     "fire_schedule",
-    "lose_lease",
     "run_jobs",
-    "run_twice",
 ]
 
 

@@ -17,7 +17,7 @@ from django.test import override_settings
 import django_pgqueue
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.testing import assert_idempotent
+from django_pgqueue.testing import assert_idempotent, run_jobs
 from tests.mail.tools import build_email_settings
 
 
@@ -107,7 +107,7 @@ def test_broken_pipe_is_not_hidden_by_another_error(db) -> None:
         call_command("pgqueue", "status", stdout=mock.Mock(**{"write.side_effect": BrokenPipeError}))
 
 
-def test_admin_and_metrics_respond(admin_client, run_jobs) -> None:
+def test_admin_and_metrics_respond(admin_client) -> None:
     job_id = create_group.enqueue().id
     run_jobs()
     models = [model._meta for model in admin.site._registry]
@@ -116,7 +116,7 @@ def test_admin_and_metrics_respond(admin_client, run_jobs) -> None:
         assert admin_client.get(url, follow=True).status_code == 200, url
 
 
-def test_run_jobs_runs_the_task(each_task, run_jobs) -> None:
+def test_run_jobs_runs_the_task(each_task) -> None:
     result = each_task.enqueue()
     assert run_jobs().done
     assert result.wait(timeout=1).is_finished
@@ -132,14 +132,14 @@ def test_immediate_backend_runs_the_task(each_task, django_capture_on_commit_cal
     assert Group.objects.count() == 1
 
 
-def test_email_is_queued_and_delivered(db, run_jobs) -> None:
+def test_email_is_queued_and_delivered(db) -> None:
     with override_settings(**build_email_settings("django.core.mail.backends.locmem.EmailBackend")):
         mail.send_mail("Subject", "Body", "from@example.com", ["to@example.com"])
         assert run_jobs().done
     assert len(mail.outbox) == 1
 
 
-def test_celery_task_is_published_and_run(db, run_jobs) -> None:
+def test_celery_task_is_published_and_run(db) -> None:
     add.delay(1, 2)
     assert Job.objects.get().task == "celery:tests.windows.cases.add"
     assert run_jobs().done

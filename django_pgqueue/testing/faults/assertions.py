@@ -1,4 +1,4 @@
-"""`assert_idempotent()` and related helpers, with which a project tests that a task is idempotent.
+"""`assert_idempotent()`, with which a project tests that a task is idempotent.
 
 The job runs without faults first, then again for each fault at each injection point. A failed assertion names
 the fault, its location, the difference in effects and a possible fix.
@@ -124,67 +124,6 @@ def assert_idempotent(
                 checker.inject_fault(fault, number, points[number - 1])
     numbers = [number for indexes in points_by_fault.values() for number in indexes]
     return FaultReport(points=points, points_tested=len(set(numbers)), faults_injected=len(numbers))
-
-
-def lose_lease(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's side effects are unchanged if its worker loses the lease.
-
-    A second worker reclaims and finishes the job, then the first worker resumes.
-
-    Args:
-        task: The task to test.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
-
-    Returns:
-        A summary of the injected faults.
-
-    Raises:
-        AssertionError: If the effect differs between runs, or the task has no observable effect.
-        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
-        ValueError: If an option is invalid, or no injection point matches `at`.
-    """
-    return assert_idempotent(task, *args, faults=("lose_lease",), **kwargs)
-
-
-def run_twice(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's side effects are unchanged if two workers run the job concurrently.
-
-    A second worker reclaims the job and reaches the same point as the first, then both finish.
-
-    Args:
-        task: The task to test.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
-
-    Returns:
-        A summary of the injected faults.
-
-    Raises:
-        AssertionError: If the effect differs between runs, or the task has no observable effect.
-        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
-        ValueError: If an option is invalid, or no injection point matches `at`.
-    """
-    return assert_idempotent(task, *args, faults=("run_twice",), **kwargs)
-
-
-def crash(task: Task, /, *args: Any, **kwargs: Any) -> FaultReport:
-    """Assert that a task's side effects are unchanged if its worker crashes and the job runs again.
-
-    Args:
-        task: The task to test.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments, and any option of `assert_idempotent()` except `faults`.
-
-    Returns:
-        A summary of the injected faults.
-
-    Raises:
-        AssertionError: If the effect differs between runs, or the task has no observable effect.
-        TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
-        ValueError: If an option is invalid, or no injection point matches `at`.
-    """
-    return assert_idempotent(task, *args, faults=("crash",), **kwargs)
 
 
 def _select_injection_points(

@@ -282,7 +282,7 @@ def test_testing_page_examples_work(open_page) -> None:
         result = unittest.TestResult()
         unittest.defaultTestLoader.loadTestsFromModule(examples).run(result)
         assert (result.testsRun, result.errors, result.failures) == (11, [], [])
-        examples.test_discount(run_jobs)
+        examples.test_discount()
 
         order = Order.objects.create(number="B-1", amount=200)
         with pytest.raises(AssertionError) as error:

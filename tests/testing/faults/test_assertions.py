@@ -13,7 +13,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_pgqueue.compat import Task, is_task
 from django_pgqueue.models import Job
-from django_pgqueue.testing.faults import assert_idempotent, crash, lose_lease, run_twice, runs
+from django_pgqueue.testing.faults import assert_idempotent, runs
 from testproject.shop.models import Order, Receipt
 from testproject.shop.tasks import send_receipt
 
@@ -64,26 +64,28 @@ def test_non_idempotent_task_fails_with_location_and_hint(task: Task, order: Ord
 
 
 @pytest.mark.parametrize(
-    ("inject_fault", "task"),
+    ("fault", "task"),
     [
-        pytest.param(lose_lease, non_idempotent.deletes_and_creates, id="lose_lease"),
-        pytest.param(run_twice, non_idempotent.checks_then_creates_in_atomic, id="run_twice"),
-        pytest.param(crash, non_idempotent.writes_after_the_commit, id="crash"),
+        pytest.param("lose_lease", non_idempotent.deletes_and_creates, id="lose_lease"),
+        pytest.param("run_twice", non_idempotent.checks_then_creates_in_atomic, id="run_twice"),
+        pytest.param("crash", non_idempotent.writes_after_the_commit, id="crash"),
     ],
 )
-def test_each_fault_can_be_injected_separately(inject_fault: Any, task: Task, order: Order) -> None:
-    with pytest.raises(AssertionError, match=f"after the fault '{inject_fault.__name__}'"):
-        inject_fault(task, order.pk)
+def test_each_fault_can_be_injected_separately(fault: str, task: Task, order: Order) -> None:
+    with pytest.raises(AssertionError, match=f"after the fault '{fault}'"):
+        assert_idempotent(task, order.pk, faults=[fault])
 
 
 def test_non_idempotent_task_can_pass_if_only_one_kind_of_fault_is_injected(order: Order) -> None:
-    assert crash(non_idempotent.checks_existence_then_creates, order.pk).faults_injected == 2
-    assert lose_lease(non_idempotent.writes_after_the_commit, order.pk).faults_injected == 1
+    report = assert_idempotent(non_idempotent.checks_existence_then_creates, order.pk, faults=["crash"])
+    assert report.faults_injected == 2
+    report = assert_idempotent(non_idempotent.writes_after_the_commit, order.pk, faults=["lose_lease"])
+    assert report.faults_injected == 1
 
 
 def test_assertion_message_shows_where_fault_was_injected_and_what_changed(order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
-        crash(non_idempotent.counts, order.pk)
+        assert_idempotent(non_idempotent.counts, order.pk, faults=["crash"])
     line = non_idempotent.counts.func.__code__.co_firstlineno + 2
     title, where, _, difference, hint = str(excinfo.value).splitlines()
     assert title == f"{non_idempotent.__name__}.counts has a different effect after the fault 'crash'."
@@ -98,7 +100,7 @@ def test_task_that_always_fails_after_crash_is_reported(order: Order) -> None:
     with pytest.raises(
         AssertionError, match="(?s)no longer succeeds.*Each later attempt fails: IntegrityError"
     ):
-        crash(non_idempotent.violates_unique_constraint_on_retry, order.pk)
+        assert_idempotent(non_idempotent.violates_unique_constraint_on_retry, order.pk, faults=["crash"])
 
 
 def test_fault_injection_can_be_restricted_to_matching_statements(order: Order) -> None:
@@ -112,7 +114,7 @@ def test_fault_injection_can_be_restricted_to_matching_statements(order: Order) 
 
 
 def test_number_of_fault_injection_points_can_be_limited(order: Order) -> None:
-    report = crash(idempotent.updates_row_repeatedly, order.pk, max_points=3)
+    report = assert_idempotent(idempotent.updates_row_repeatedly, order.pk, max_points=3, faults=["crash"])
     assert len(report.points) == 6
     assert str(report) == "Effect unchanged after 3 faults at 3 of 6 points"
 
@@ -132,7 +134,13 @@ def test_comparison_of_database_rows_can_be_disabled(order: Order, settings: Any
         AssertionError, match="shop_rendering, unexpected"
     ):  # one for each attempt, on purpose
         assert_idempotent(send_receipt, order.pk)
-    crash(send_receipt, order.pk, observe=lambda: Receipt.objects.values_list("order", "pdf"), rows=False)
+    assert_idempotent(
+        send_receipt,
+        order.pk,
+        observe=lambda: Receipt.objects.values_list("order", "pdf"),
+        rows=False,
+        faults=["crash"],
+    )
 
 
 def test_external_side_effects_are_compared_by_idempotency_key(order: Order) -> None:
@@ -194,4 +202,4 @@ class IdempotencyInTransactionTestCaseTests(TransactionTestCase):
 def test_deadlock_on_in_process_lock_is_reported(order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs, "STALL_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(RuntimeError, match="an in-process lock held by the first run"):
-        lose_lease(non_idempotent.creates_under_a_lock, order.pk)
+        assert_idempotent(non_idempotent.creates_under_a_lock, order.pk, faults=["lose_lease"])

@@ -11,7 +11,7 @@ from django.db import transaction
 from django.test import override_settings
 
 from django_pgqueue import task
-from django_pgqueue.testing import assert_idempotent, crash, lose_lease, run_twice
+from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
 from tests.mail.tools import LOCMEM, build_email_settings
 
@@ -52,12 +52,14 @@ def sends_after_completion(context: Any) -> None:
         transaction.on_commit(send)
 
 
-@pytest.mark.parametrize("assertion", [assert_idempotent, crash, lose_lease, run_twice])
+@pytest.mark.parametrize(
+    "options", [{}, {"faults": ["crash"]}, {"faults": ["lose_lease"]}, {"faults": ["run_twice"]}]
+)
 @pytest.mark.parametrize("sender", [sends_every_time, sends_on_every_commit, only_sends])
-def test_duplicate_email_fails(order: Order, assertion: Any, sender: Any) -> None:
+def test_duplicate_email_fails(order: Order, options: Any, sender: Any) -> None:
     send("Earlier")
     with pytest.raises(AssertionError) as error:
-        assertion(sender)
+        assert_idempotent(sender, **options)
     *_, count, email, hint = str(error.value).splitlines()
     assert count == "Compared with a run without faults, 2 email(s) sent instead of 1"
     assert email == "mail.outbox, unexpected: subject='Receipt', to='ada@example.com'"

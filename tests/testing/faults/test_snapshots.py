@@ -6,7 +6,7 @@ import pytest
 from django.core import mail
 
 from django_pgqueue.compat import Task
-from django_pgqueue.testing.faults import assert_idempotent, crash
+from django_pgqueue.testing.faults import assert_idempotent
 from testproject.shop.models import Order, Receipt
 
 from . import external_effects, idempotent
@@ -18,9 +18,9 @@ def test_database_rows_are_still_compared_when_observe_callback_is_given(order: 
         external_effects.pop_received_keys,
     )
     with pytest.raises(AssertionError, match="shop_rendering, unexpected") as excinfo:
-        crash(task, order.pk, observe=observe)
+        assert_idempotent(task, order.pk, observe=observe, faults=["crash"])
     assert "outside the database" not in str(excinfo.value)
-    crash(task, order.pk, observe=observe, rows=False)
+    assert_idempotent(task, order.pk, observe=observe, rows=False, faults=["crash"])
 
 
 @pytest.mark.parametrize("task", [external_effects.sends_email_inside_complete, external_effects.mails_once])
@@ -47,11 +47,12 @@ def test_assert_idempotent_restores_the_mail_outbox(order: Order) -> None:
 
 def test_duplicate_rows_error_suggests_using_a_single_transaction(order: Order) -> None:
     with pytest.raises(AssertionError, match=r"Hint: Put all writes in one `with context.complete\(\):`"):
-        crash(
+        assert_idempotent(
             external_effects.sends_with_the_key_and_writes_two_rows,
             order.pk,
             observe=order.renderings.count,
             rows=False,
+            faults=["crash"],
         )
 
 
@@ -68,9 +69,10 @@ def test_unusable_or_missing_observe_callback_raises(order: Order) -> None:
 
 
 def test_querysets_in_custom_snapshot_are_evaluated_immediately(order: Order) -> None:
-    crash(
+    assert_idempotent(
         external_effects.sends_with_the_key,
         order.pk,
         observe=lambda: (external_effects.pop_received_keys(), Receipt.objects.values_list("order")),
         rows=False,
+        faults=["crash"],
     )
