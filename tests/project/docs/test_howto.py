@@ -149,6 +149,11 @@ def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> Non
         assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
 
 
+def test_admin_reference_registers_jobs_with_custom_site(open_page) -> None:
+    with open_page("docs/reference/admin.md") as page:
+        assert page.run().operations_site.is_registered(Job)
+
+
 def test_celery_migration_guide_examples_work(open_page) -> None:
     with open_page("docs/howto/migrating-from-celery.md") as page:
         examples = page.run()
