@@ -207,8 +207,8 @@ def revoke_lease(
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         generation: The job's generation (its claim counter) when you read the job. If the job has been
             claimed again since then, it is left unchanged. Required for a single job, and not allowed for an
-            iterable or a queryset. For those, this function reads the current generations, and skips the jobs
-            that are claimed again afterwards.
+            iterable or a queryset. There, each `Job` instance supplies its own generation. For IDs, results and
+            querysets, this function reads the generations first, and skips the jobs that are claimed again.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.
 
@@ -247,16 +247,21 @@ def _apply_operation_to_jobs(
         return apply_operation_to_job(
             operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using
         )
-    generations, using = _get_job_generations_and_database(jobs, using)
+    generations, using = _get_job_generations_and_database(
+        jobs, using, trust_instances=operation is REVOKE_LEASE_OPERATION
+    )
     batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
     return summarize_operation_results(result for batch in batches for result in batch.values())
 
 
-def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[Iterable[tuple[int, int]], str]:
+def _get_job_generations_and_database(
+    jobs: Jobs, using: str | None, *, trust_instances: bool = False
+) -> tuple[Iterable[tuple[int, int]], str]:
     """Convert a queryset or iterable of jobs to sorted `(job ID, claim counter)` pairs and a database alias.
 
     IDs that match no job are kept, so that the operation can report them as skipped. Malformed IDs are
-    replaced with 0, which matches no job.
+    replaced with 0, which matches no job. With `trust_instances`, a `Job` instance keeps the counter that it was
+    loaded with.
     """
     databases = iter_queue_databases()
     if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
@@ -270,6 +275,7 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
             f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
             " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
         )
+    jobs = list(jobs)
     references = [get_job_id_and_database(job, using, databases) for job in jobs]
     aliases = sorted({alias for _, alias in references}) or [get_queue_database(using)]
     if len(aliases) > 1:
@@ -279,6 +285,8 @@ def _get_job_generations_and_database(jobs: Jobs, using: str | None) -> tuple[It
     for start in range(0, len(ids), FETCH_SIZE):
         batch = Job.objects.using(aliases[0]).filter(pk__in=ids[start : start + FETCH_SIZE])
         generations.update(batch.values_list("pk", "generation"))
+    if trust_instances:
+        generations.update((job.pk, job.generation) for job in jobs if isinstance(job, Job) and job.pk)
     return generations.items(), aliases[0]
 
 

@@ -421,6 +421,16 @@ def test_revoking_several_leases_skips_job_that_is_claimed_again(monkeypatch: py
     assert (row(first).state, row(second).state) == ("ready", "running")
 
 
+def test_revoking_leases_of_instances_skips_job_that_was_claimed_again_since_it_was_read() -> None:
+    first, second = new_jobs(2, max_attempts=3)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
+    jobs = list(Job.objects.all())
+    expire(second)
+    reclaim.reclaim(worker="B")
+    assert operations.revoke_lease(iter(jobs)).skipped == {"has been claimed again": 1}
+    assert (row(first).state, row(second).state) == ("ready", "running")
+
+
 def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operations_jobs, "LOCK_RETRY_DELAYS", (0.0, 0.01))
     ready, running, held = new_job(), new_job(priority=9), new_job()
