@@ -51,7 +51,7 @@ class Middleware:
     def wrap_enqueue(self, call: EnqueueCall) -> AbstractContextManager[object]:
         """Run code before and after jobs are enqueued, for example to measure the time taken.
 
-        This method is not used for jobs that are created by schedules, failure callbacks or `pgqueue import`.
+        This method is not used for jobs that are created by schedules or failure callbacks.
 
         Args:
             call: An object whose `tasks` are being enqueued. Its `result` is set once the jobs are inserted.

@@ -20,7 +20,6 @@ SUBCOMMANDS = {
     "limits": ".limits",
     "prune": ".prune",
     "audit": ".audit",
-    "import": ".import_jobs",
 }
 
 
