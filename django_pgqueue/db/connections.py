@@ -260,11 +260,6 @@ def get_atomic_blocks(connection: BaseDatabaseWrapper) -> list[transaction.Atomi
     return connection.atomic_blocks
 
 
-def in_nested_atomic_block(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the current atomic block is inside another transaction, so that leaving it does not commit."""
-    return bool(connection.savepoint_ids)
-
-
 def in_test_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is inside the transaction in which `TestCase` wraps a test."""
     return any(map(_is_testcase_atomic_block, get_atomic_blocks(connection)))

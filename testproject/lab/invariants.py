@@ -1,12 +1,11 @@
-"""Invariants checked after each fault: those of `pgqueue audit`, plus checks on the lab's own tables."""
+"""Invariants checked after each fault: those of the queue's tables, plus checks on the lab's own tables."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 
-from django_pgqueue.monitoring.audit import INVARIANTS, Invariant
-
 from .context import ScenarioContext
+from .queue_invariants import INVARIANTS, Invariant
 from .session import Session
 from .waiting import WaitTimeout, until
 

@@ -19,10 +19,10 @@ from django_pgqueue.constants import FailureKind
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.monitoring.history import MAX_SHOWN_RELATED_JOBS
 from django_pgqueue.monitoring.status import fetch_failure_groups, queue_status
 from django_pgqueue.tracebacks import FormattedException
+from testproject.lab.queue_invariants import find_violations
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, new_job, new_jobs
 
@@ -45,10 +45,6 @@ def read_page(client: Client, job_id: int) -> str:
 
 def list_jobs(client: Client, query: str) -> list[int]:
     return [job.pk for job in client.get(JOBS + query).context["cl"].result_list]
-
-
-def get_audit_findings() -> list[str]:
-    return [result.invariant.name for result in audit() if not result.is_satisfied]
 
 
 def test_search_finds_an_external_id_without_a_scan(superuser_client: Client, monkeypatch: Any) -> None:
@@ -123,7 +119,7 @@ def test_malformed_headers_are_ignored(superuser_client: Client, headers: Any) -
 @pytest.mark.parametrize("result", ["RETRY", "other", None])
 def test_only_a_job_retried_as_a_new_job_can_be_done_with_an_error(result: str | None) -> None:
     complete_with_error(result)
-    assert get_audit_findings() == ([] if result == "RETRY" else ["one-outcome-per-generation"])
+    assert list(find_violations()) == ([] if result == "RETRY" else ["one-outcome-per-generation"])
 
 
 def complete_with_error(result: str | None) -> int:
@@ -153,7 +149,7 @@ def test_job_inserted_as_cancelled_is_consistent(superuser_client: Client) -> No
         assert "Cancelled at" in text
         assert "Finished as cancelled" in text
     assert list_jobs(superuser_client, "?state=cancelled") == [job_id]
-    assert get_audit_findings() == []
+    assert find_violations() == {}
 
 
 def test_job_cancelled_without_a_request_shows_its_error(superuser_client: Client) -> None:
@@ -163,4 +159,4 @@ def test_job_cancelled_without_a_request_shows_its_error(superuser_client: Clien
     for text in (read_page(superuser_client, job_id), run_command("explain", job_id)):
         assert "by its worker (Withdrawn)." in text
         assert "shop.Withdrawn: too late" in text
-    assert get_audit_findings() == []
+    assert find_violations() == {}

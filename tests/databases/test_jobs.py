@@ -196,7 +196,6 @@ def test_migrate_saves_schedules_to_the_first_database_unless_they_opt_in(settin
     [
         "runworker --batch",
         "pgqueue prune",
-        "pgqueue audit",
         "pgqueue jobs cancel 1",
         "pgqueue queues pause emails",
         "pgqueue schedules sync",

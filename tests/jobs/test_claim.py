@@ -15,7 +15,7 @@ from django_pgqueue.jobs import renew as jobs_renew
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.monitoring.audit import audit
+from testproject.lab.queue_invariants import find_violations
 from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
@@ -342,8 +342,7 @@ def test_job_keeps_last_100_worker_ids() -> None:
         lease = claim_one(f"w{number}")
         consumer.release(lease)
     assert lease.worker_ids == row(job_id).worker_ids == [f"w{number}" for number in range(4, 104)]
-    (finding,) = [each for each in audit() if each.invariant.name == "generation-counts-claims"]
-    assert finding.is_satisfied
+    assert "generation-counts-claims" not in find_violations()
 
 
 @pytest.mark.nightly

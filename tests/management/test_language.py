@@ -28,7 +28,6 @@ from django_pgqueue.checks import (
 from django_pgqueue.management.subcommands import SUBCOMMANDS
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
-from django_pgqueue.monitoring.audit import INVARIANTS
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from tests.management.test_pgqueue import get_parsers
 from tests.support.languages import FullwidthTranslations
@@ -120,7 +119,6 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
         "pgqueue schedules sync",
         "pgqueue prune --dry-run",
         "pgqueue prune",
-        "pgqueue audit",
     ],
 )
 def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
@@ -150,7 +148,7 @@ def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:
         "pgqueue schedules list 1",
         "pgqueue schedules run 1",
         "pgqueue status --timeout 0",
-        "pgqueue audit --database 1",
+        "pgqueue tasks --database 1",
         "runworker --backend 1",
         "runworker --pool 1",
         "runworker --queue-name ,",
@@ -180,9 +178,6 @@ def test_json_output_is_not_translated(sample_rows: None) -> None:
     assert run_json("pgqueue", "status", "--timeout", "60")["problems"][0]["hint"].startswith(
         "start a worker: "
     )
-    assert [item["text"] for item in run_json("pgqueue", "audit")["invariants"]] == [
-        item.text for item in INVARIANTS
-    ]
     assert [item["description"] for item in run_json("pgqueue", "schedules", "list")] == [
         "",
         "at 03:00 every day, UTC time",

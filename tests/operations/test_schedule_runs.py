@@ -19,6 +19,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job, Schedule, ScheduleRun
 from django_pgqueue.policies.schedules import MAX_RUNS, MAX_SKIPPED_RUNS
+from testproject.lab.queue_invariants import find_violations
 from tests.policies.test_schedules import create_schedule, now, occurrence_of, only, run_scheduler
 from tests.worker.batches import run_worker
 
@@ -147,7 +148,7 @@ def test_backfill_neither_suppresses_nor_duplicates_an_occurrence() -> None:
     run_scheduler()
     operations.run_schedule("s", scheduled_for=at)
     assert [(run.scheduled_for, run.result) for run in operations.schedule_runs("s")] == [(at, "ready")] * 3
-    run_command("audit")
+    assert find_violations() == {}
 
 
 def test_run_that_meets_a_unique_key_is_skipped() -> None:

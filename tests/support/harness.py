@@ -252,9 +252,9 @@ class ProcessHarness:
         return [(row["generation"], row["kind"], row["actor"], row["note"]) for row in rows]
 
     def assert_consistent(self) -> None:
-        """Assert the invariants of `pgqueue audit`, and that no worker is left in a transaction."""
+        """Assert the queue's invariants, and that no worker is left in a transaction."""
         # The nightly scripts use the harness without setting up Django.
-        from django_pgqueue.monitoring.audit import INVARIANTS
+        from testproject.lab.queue_invariants import INVARIANTS
 
         assert [invariant.name for invariant in INVARIANTS if self.sql(invariant.statement)] == []
         busy = "datname = current_database() AND application_name LIKE 'pgqueue %' AND state <> 'idle'"

@@ -82,7 +82,6 @@ def test_help_is_printed(command: str, capsys) -> None:
     [
         "check --deploy --database default",
         "migrate",
-        "pgqueue audit",
         "pgqueue enqueue tests.windows.cases.create_group",
         "pgqueue health",
         "pgqueue jobs list",

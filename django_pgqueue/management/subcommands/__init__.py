@@ -19,7 +19,6 @@ SUBCOMMANDS = {
     "schedules": ".schedules",
     "limits": ".limits",
     "prune": ".prune",
-    "audit": ".audit",
 }
 
 

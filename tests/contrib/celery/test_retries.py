@@ -71,7 +71,7 @@ def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: s
     site.wait_until(lambda: count_attempts_of_finished_jobs() == 3 * CALLS * len(TASKS), "the metrics agree")
     assert stop_and_count(site) == dict.fromkeys(TASKS, (CALLS, 2 * CALLS, 0))
     assert "retried" not in site.run("pgqueue('jobs', 'list', '--task', name)", name=NATIVE)
-    site.run("pgqueue('audit')")
+    assert site.run("from testproject.lab.queue_invariants import find_violations\nfind_violations()") == {}
     refused = site.run(
         "dict(operations.retry(Job.objects.filter(task='celery:late', result='RETRY')).skipped)"
     )

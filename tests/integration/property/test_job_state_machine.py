@@ -37,8 +37,8 @@ from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
-from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.operations import transitions
+from testproject.lab.queue_invariants import find_violations
 from tests.integration.property.connections import ConnectionThread
 from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
 from tests.support.rows import build_job_pruner, prune_until_done
@@ -530,7 +530,7 @@ def snapshot() -> tuple[Any, ...]:
     rows = {row.pk: row_to_tuple(row) for row in Row.objects.all()}
     failures = sorted(Failure.objects.values_list("job_id", "generation", "kind"))
     rejections = list(Rejection.objects.values_list("job_id", "generation", "action", "verdict"))
-    broken = [(finding.invariant.name, finding.ids) for finding in audit() if not finding.is_satisfied]
+    broken = list(find_violations().items())
     return rows, failures, rejections, broken
 
 

@@ -21,9 +21,9 @@ from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.maintenance import promote
 from django_pgqueue.maintenance.expire import JobExpirer
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring.audit import audit
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.tasks.workflows import Workflow
+from testproject.lab.queue_invariants import find_violations
 from tests.integration.property.connections import ConnectionThread
 from tests.integration.property.stepped_worker import SteppedWorker
 from tests.integration.property.test_job_state_machine import (
@@ -270,13 +270,8 @@ class WorkflowStateMachine(RuleBasedStateMachine):
         self.before, self.retried = now, None
 
     @invariant()
-    def audit_finds_no_violations(self) -> None:
-        assert (
-            self.admin_connection.do(
-                lambda: [(found.invariant.name, found.ids) for found in audit() if found.ids]
-            )
-            == []
-        )
+    def queue_invariants_hold(self) -> None:
+        assert self.admin_connection.do(find_violations) == {}
 
     # Teardown
 

@@ -224,7 +224,6 @@ OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "reader": [
         command("pgqueue", "health"),
         command("pgqueue", "status"),
-        command("pgqueue", "audit"),
         command("pgqueue", "schedules", "list"),
     ],
     "operator": [change_jobs, change_queues_and_limits, change_schedules, drain],

@@ -1,25 +1,18 @@
-"""Check the queue's invariants with read-only queries, for the `pgqueue audit` command.
+"""The invariants of the queue's tables, which the lab and the tests check.
 
-Each query selects the ids that violate one invariant. It reads a single snapshot and locks no rows, so it can
-run while workers are active. The queries scan tables, so run them off-peak on a large queue.
+Each query selects the IDs of the jobs that violate one invariant. It reads a single snapshot and locks no rows, so it
+can run while workers are active.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from django.db import connections, transaction
-from django.db.backends.utils import CursorWrapper
-
-from ..constants import MAX_WORKER_IDS, RETRIED_AS_NEW_JOB
-from ..db.connections import in_nested_atomic_block
-from ..db.routing import get_queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY
-from ..policies.limits import KEYS_WITH_CAPACITY
-from ..policies.queues import IS_PAUSED
-from ..policies.workflows import UNMET_PREREQUISITES
-
-MAX_REPORTED_IDS = 100
+from django_pgqueue.constants import MAX_WORKER_IDS, RETRIED_AS_NEW_JOB
+from django_pgqueue.db.sql import HOLDS_UNIQUE_KEY, fetch_all
+from django_pgqueue.policies.limits import KEYS_WITH_CAPACITY
+from django_pgqueue.policies.queues import IS_PAUSED
+from django_pgqueue.policies.workflows import UNMET_PREREQUISITES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,33 +24,13 @@ class Invariant:
     statement: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InvariantResult:
-    """The result of checking one invariant: up to MAX_REPORTED_IDS violating job IDs, in ascending order."""
-
-    invariant: Invariant
-    ids: list[int] = field(default_factory=list)
-
-    @property
-    def is_satisfied(self) -> bool:
-        """Whether the consistency check passed, meaning that no job violates the rule."""
-        return not self.ids
-
-
-def audit(*, using: str | None = None) -> list[InvariantResult]:
-    """Run all consistency checks on the queue's tables in one read-only transaction, and return the results."""
-    using = get_queue_database(using)
-    with transaction.atomic(using=using), connections[using].cursor() as cursor:
-        if not in_nested_atomic_block(connections[using]):
-            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        return [_check_invariant(cursor, invariant) for invariant in INVARIANTS]
-
-
-def _check_invariant(cursor: CursorWrapper, invariant: Invariant) -> InvariantResult:
-    cursor.execute(
-        f"SELECT DISTINCT id FROM ({invariant.statement}) AS offending ORDER BY id LIMIT {MAX_REPORTED_IDS}"
-    )
-    return InvariantResult(invariant=invariant, ids=[row[0] for row in cursor.fetchall()])
+def find_violations() -> dict[str, list[int]]:
+    """Return the sorted job IDs for the name of each invariant that is violated in the default database."""
+    return {
+        invariant.name: sorted({row[0] for row in rows})
+        for invariant in INVARIANTS
+        if (rows := fetch_all(invariant.statement, None, "default"))
+    }
 
 
 _SELECT_JOBS_WHERE = "SELECT j.id FROM django_pgqueue_job AS j WHERE"

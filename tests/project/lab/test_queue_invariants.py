@@ -1,16 +1,13 @@
-"""Tests that `pgqueue audit` detects each invariant violation, reports the job IDs and writes nothing."""
+"""Each of the queue's invariants detects its violations, and accepts valid states."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
-from django.db import InternalError, connection, transaction
+from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import consumer
@@ -30,8 +27,8 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.monitoring.audit import INVARIANTS, MAX_REPORTED_IDS, audit
 from django_pgqueue.operations import transitions
+from testproject.lab.queue_invariants import INVARIANTS, find_violations
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
@@ -164,7 +161,7 @@ def create_duplicate_periodic_jobs() -> tuple[int, ...]:
     return create_periodic_job("2026-12-23T03:00:00+00:00"), create_periodic_job("2026-12-23T03:00:00+00:00")
 
 
-# One or more ways to violate each invariant. Each callable returns the job IDs that the audit must report.
+# One or more ways to violate each invariant. Each callable returns the job IDs that the invariant must report.
 VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("running-has-lease", lambda: update_job(create_running_job(), "lease_until = NULL")),
     ("running-has-lease", lambda: update_job(new_job(), "lease_until = clock_timestamp()")),
@@ -268,15 +265,15 @@ def test_normal_operations_violate_no_invariant():
     assert {job.state for job in Job.objects.all()} == {
         "scheduled", "blocked", "ready", "running", "done", "failed", "cancelled",
     }  # fmt: skip
-    assert [(finding.invariant.name, finding.ids) for finding in audit()] == [(name, []) for name in NAMES]
+    assert find_violations() == {}
 
 
-def test_audit_ignores_events_of_deleted_jobs():
+def test_invariants_ignore_events_of_deleted_jobs():
     """Events outlive their job, and the job's ID may have been reused."""
     add_event(987654321, 5)
     job_id = add_event(create_running_job(), 5)
     Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
-    assert [finding.ids for finding in audit() if finding.invariant.name == "event-has-claim"] == [[]]
+    assert "event-has-claim" not in find_violations()
 
 
 @pytest.mark.parametrize(
@@ -313,9 +310,9 @@ def test_audit_ignores_events_of_deleted_jobs():
         ),
     ],
 )
-def test_audit_passes_for_valid_states_of_a_concurrency_limit(arrange):
+def test_invariants_hold_for_valid_states_of_a_concurrency_limit(arrange):
     arrange()
-    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
+    assert find_violations() == {}
 
 
 @pytest.mark.parametrize(
@@ -356,40 +353,40 @@ def test_audit_passes_for_valid_states_of_a_concurrency_limit(arrange):
         ),
     ],
 )
-def test_audit_accepts_progressing_workflow(arrange):
+def test_invariants_accept_progressing_workflow(arrange):
     arrange()
-    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
+    assert find_violations() == {}
 
 
-def test_audit_threshold_for_stuck_workflows_grows_with_blocked_job_count():
+def test_threshold_for_stuck_workflows_grows_with_blocked_job_count():
     """Each blocked job adds one millisecond to the threshold."""
     late = create_dependent(create_old_finished_job("done"))
     update_job(late, "enqueued_at = now() - interval '305 seconds'")
     sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
-    assert [finding.ids for finding in audit() if not finding.is_satisfied] == [[late]]
+    assert find_violations() == {"no-stalled-workflow": [late]}
     sql(
         "INSERT INTO django_pgqueue_job (task, payload, state, awaits_prerequisites)"
         " SELECT 'shop.tasks.nothing', '{}', 'blocked', true FROM generate_series(1, 20000)"
     )
-    assert [finding.ids for finding in audit() if not finding.is_satisfied] == []
+    assert find_violations() == {}
 
 
-def test_audit_does_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
+def test_invariants_do_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
     Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
     for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
         create_periodic_job("2026-12-23T03:00:00+00:00", task)
     new_jobs(2, headers={"schedule": "nightly"})  # Two manual runs.
-    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
+    assert find_violations() == {}
 
 
-def test_audit_accepts_expired_lease_in_paused_queue():
+def test_invariants_accept_expired_lease_in_paused_queue():
     update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")
     Queue.objects.create(name="*", paused_at=Now())
-    assert [finding.invariant.name for finding in audit() if not finding.is_satisfied] == []
+    assert find_violations() == {}
 
 
-def test_every_audit_invariant_has_a_test_case_that_violates_it():
-    assert {name for name, _ in VIOLATIONS} == set(NAMES)
+def test_every_invariant_has_a_test_case_that_violates_it():
+    assert sorted({name for name, _ in VIOLATIONS}) == sorted(NAMES)
 
 
 @pytest.mark.slow
@@ -397,98 +394,17 @@ def test_every_audit_invariant_has_a_test_case_that_violates_it():
 @pytest.mark.parametrize(
     "number", range(len(VIOLATIONS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(VIOLATIONS)]
 )
-def test_failed_audit_lists_only_the_inconsistent_jobs(number):
+def test_violated_invariant_lists_only_the_inconsistent_jobs(number):
     populate_queue()
     name, violate = VIOLATIONS[number]
     offending = violate()
     expected = sorted(offending) if isinstance(offending, tuple) else [offending]
-    found = {finding.invariant.name: finding.ids for finding in audit()}
+    found = find_violations()
     assert found[name] == expected
     # Other invariants may also fail, but only for the same jobs.
     assert {job_id for ids in found.values() for job_id in ids} == set(expected)
 
-    report = StringIO()
-    with pytest.raises(CommandError) as caught:
-        call_command("pgqueue", "audit", "--json", stdout=report)
-    assert caught.value.returncode == 1
-    shown = {item["name"]: item for item in json.loads(report.getvalue())["invariants"]}
-    assert (shown[name]["holds"], shown[name]["ids"]) == (False, expected)
 
-
-@pytest.mark.usefixtures("without_constraints")
-def test_reported_job_ids_are_capped():
-    ids = [update_job(job_id, "finished_at = now()") for job_id in new_jobs(MAX_REPORTED_IDS + 5)]
-    found = {finding.invariant.name: finding.ids for finding in audit()}
-    assert found["finished-has-timestamp"] == sorted(ids)[:MAX_REPORTED_IDS]
-
-
-def test_audit_of_consistent_database_prints_ok_for_every_check():
-    populate_queue()
-    out = StringIO()
-    assert call_command("pgqueue", "audit", stdout=out, no_color=True) is None
-    assert out.getvalue().splitlines() == [f"OK      {invariant.text}" for invariant in INVARIANTS]
-
-
-@pytest.mark.usefixtures("without_constraints")
-def test_text_report_lists_offending_job_ids():
-    job_id = update_job(create_running_job(), "lease_until = NULL")
-    out = StringIO()
-    with pytest.raises(CommandError, match=f"1 of {len(INVARIANTS)} invariants are violated"):
-        call_command("pgqueue", "audit", stdout=out, no_color=True)
-    assert f"FAILED  A job has a lease if and only if it is running (jobs {job_id})" in out.getvalue()
-
-
-def test_json_report_is_one_object_of_a_stable_shape():
-    out = StringIO()
-    call_command("pgqueue", "audit", "--json", stdout=out)
-    report = json.loads(out.getvalue())
-    assert list(report) == ["holds", "invariants"]
-    assert report["holds"] is True
-    assert [list(item) for item in report["invariants"]] == [["name", "text", "holds", "ids"]] * len(
-        INVARIANTS
-    )
-    assert [item["name"] for item in report["invariants"]] == NAMES
-    assert len(set(NAMES)) == len(NAMES)
-
-
-def test_audit_uses_database_option():
-    with pytest.raises(Exception, match="nobody"):
-        call_command("pgqueue", "audit", "--database", "nobody")
-
-
-@pytest.mark.django_db(transaction=True)
-def test_audit_uses_one_read_only_snapshot(monkeypatch):
-    """PostgreSQL rejects writes during the audit, and concurrent commits are not visible to it."""
-    from django_pgqueue.monitoring import audit as monitoring_audit
-    from tests.support.tools import DatabaseThread
-
-    snapshots = []
-    check = monitoring_audit._check_invariant
-
-    def spy(cursor, invariant):
-        cursor.execute("SHOW transaction_read_only")
-        read_only = cursor.fetchone()[0]
-        cursor.execute("SELECT count(*) FROM django_pgqueue_job")
-        snapshots.append((read_only, cursor.fetchone()[0]))
-        DatabaseThread(new_job).result()
-        return check(cursor, invariant)
-
-    monkeypatch.setattr(monitoring_audit, "_check_invariant", spy)
-    audit()
-    assert snapshots == [("on", 0)] * len(INVARIANTS)
-    assert Job.objects.count() == len(INVARIANTS)
-
-    def writes(cursor, invariant):
-        cursor.execute("DELETE FROM django_pgqueue_job")
-
-    monkeypatch.setattr(monitoring_audit, "_check_invariant", writes)
-    with pytest.raises(InternalError, match="read-only transaction"):
-        audit()
-    with transaction.atomic():
-        assert Job.objects.count() == len(INVARIANTS)
-    new_job()  # The connection is writable again.
-
-
-def test_audit_text_states_how_many_worker_ids_a_job_keeps() -> None:
+def test_invariant_text_states_how_many_worker_ids_a_job_keeps() -> None:
     texts = {invariant.name: invariant.text for invariant in INVARIANTS}
     assert f"up to {MAX_WORKER_IDS} claims" in texts["generation-counts-claims"]
