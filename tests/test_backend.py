@@ -16,9 +16,9 @@ from django_pgqueue import task as our_task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultDoesNotExist, TaskResultStatus, task_backends
 from django_pgqueue.constants import State
-from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
+from testproject.consumer import complete
 
 pytestmark = pytest.mark.compat
 

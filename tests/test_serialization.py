@@ -18,7 +18,6 @@ from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
@@ -33,6 +32,7 @@ from django_pgqueue.serialization import (
     sanitize_text,
 )
 from django_pgqueue.tracebacks import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, format_exception_as_text
+from testproject import consumer
 from tests.support.tools import claim_one, new_job, row
 
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default

@@ -8,11 +8,12 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Event, Failure
 from django_pgqueue.monitoring.history import AttemptStatus, format_timestamp
+from testproject import consumer
 from tests.support.history import get_history_summary, load_job_history
 from tests.support.tools import claim_one, expire, new_job, row
 from tests.worker.batches import run_worker, succeed

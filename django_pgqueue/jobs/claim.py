@@ -1,6 +1,6 @@
 """Claim ready jobs. `jobs.renew` extends their leases, and `jobs.reclaim` takes over those that have expired.
 
-The worker, the consumer API and the test helpers all claim through `claim()`. Its caller, `policies.queues`,
+The worker and the test helpers both claim through `claim()`. Its caller, `policies.queues`,
 applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
 each job's generation (its claim counter), so that later writes from a previous owner are rejected.
 """

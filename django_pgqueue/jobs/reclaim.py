@@ -35,14 +35,11 @@ EXCLUDE_OWN_LEASES = f"""
               SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
 """
 
+_HAS_EXPIRED_LEASE = "j.state = 'running' AND j.lease_until < statement_timestamp()"
 # Scans all running jobs through pgqueue_job_running, so it runs infrequently. lease_until is not indexed, so
-# that heartbeats remain HOT updates. RECLAIM also records the lost attempt as a failure. SKIP LOCKED skips
-# jobs that their owner is renewing or finishing. The caller's own leases are excluded, so that its heartbeat
-# can still renew them after the whole process was paused.
-FROM_EXPIRED_LEASES = f"""
-        FROM django_pgqueue_job AS j
-        WHERE j.state = 'running' AND j.lease_until < statement_timestamp() {EXCLUDE_OWN_LEASES}
-"""
+# that heartbeats remain HOT updates. The caller's own leases are excluded, so that its heartbeat can still renew
+# them after the whole process was paused.
+FROM_EXPIRED_LEASES = f"FROM django_pgqueue_job AS j WHERE {_HAS_EXPIRED_LEASE} {EXCLUDE_OWN_LEASES}"
 # The job cannot run again: it is out of attempts or generations, or cancellation was requested.
 IS_EXHAUSTED = (
     f"(j.attempts >= j.max_attempts OR j.cancel_requested_at IS NOT NULL OR j.generation >= {MAX_GENERATION})"
@@ -54,11 +51,12 @@ _IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
           AND NOT j.queue = ANY (%(excluded)s::text[])
 """
-_FROM_RECLAIMABLE = f"{FROM_EXPIRED_LEASES} AND {_IS_RECLAIMABLE}"
+# Also records the lost attempt as a failure. SKIP LOCKED skips jobs that their owner is renewing or finishing.
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at {_FROM_RECLAIMABLE} {JOB_ID_FILTER}
+               j.task, j.last_attempted_at
+        FROM django_pgqueue_job AS j WHERE {_HAS_EXPIRED_LEASE} AND {_IS_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
@@ -80,7 +78,6 @@ def reclaim(
     worker: str,
     queues: Sequence[str] | None = None,
     excluded_queues: Sequence[str] = (),
-    held: Collection[LeaseKey] = (),
     only_ids: Sequence[int] | None = None,
     limit: int = 1,
     lease: timedelta = LEASE.default,
@@ -88,9 +85,8 @@ def reclaim(
 ) -> list[Lease]:
     """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
 
-    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. So are the
-    caller's own leases, listed in `held`, because the caller may still renew them. For the other arguments,
-    see `claim()`.
+    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. For the other
+    arguments, see `claim()`.
     """
     if limit < 1:
         return []
@@ -98,7 +94,6 @@ def reclaim(
     params = {
         "queues": None if queues is None else list(queues),
         "excluded": list(excluded_queues),
-        **build_lease_exclusion_params(held),
         "only_ids": None if only_ids is None else list(only_ids),
         "limit": limit,
         "lease": lease,
@@ -119,7 +114,7 @@ def has_expired_leases(
 ) -> bool:
     """Return whether a job with an expired lease can be reclaimed, or cannot run again and must be finished.
 
-    For the arguments, see `reclaim()`. Jobs that cannot run again count in all queues.
+    The caller's own leases, listed in `held`, do not count. Jobs that cannot run again count in all queues.
     """
     params = {
         "queues": None if queues is None else list(queues),

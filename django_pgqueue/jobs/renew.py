@@ -9,11 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from django.db import DatabaseError, connections, transaction
+from django.db import DatabaseError, transaction
 
 from ..constants import JobWriteKind, Verdict
 from ..db.errors import process_batch_isolating_errors
-from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
 from .lease import (
@@ -21,12 +20,12 @@ from .lease import (
     LeaseKey,
     build_lease_sql_params,
 )
-from .rejections import RejectedWrite, diagnose_failed_job_updates, record_rejections
+from .rejections import RejectedWrite, diagnose_failed_job_updates
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Renewal:
-    """The result of `renew()`. Leases are identified by `Lease.key`.
+    """The result of `extend_leases()`. Leases are identified by `Lease.key`.
 
     Attributes:
         renewed: The leases that were extended.
@@ -43,32 +42,12 @@ class Renewal:
     errors: Mapping[LeaseKey, DatabaseError] = field(default_factory=dict)
 
 
-def renew(leases: Sequence[Lease], *, using: str | None = None) -> Renewal:
-    """Extend each lease by its duration, counted from now, without waiting for locked rows.
-
-    A lease is renewed only if it still owns its job. With strict fencing, it must also be unexpired. Each
-    lost lease is recorded as a `Rejection`.
-
-    Args:
-        leases: The leases to renew.
-        using: The database alias. Defaults to the queue's database.
-
-    Returns:
-        A `Renewal` that lists the renewed, busy and lost leases.
-
-    Raises:
-        DatabaseError: If the database is unavailable, or the update fails inside the caller's transaction.
-    """
-    using = get_queue_database(using)
-    renewal = extend_leases(leases, using=using)
-    record_rejections(renewal.lost, using=using)
-    return renewal
-
-
 def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
-    """Extend leases in the database, and return which were renewed, locked or lost.
+    """Extend each lease by its duration, counted from now, and return which were renewed, locked or lost.
 
-    Unlike `renew()`, this saves no `Rejection` rows for the lost leases. The caller decides which to save.
+    A lease is renewed only if it still owns its job. With strict fencing, it must also be unexpired. The caller
+    decides which lost leases to record as a `Rejection`. Call this outside a transaction, because a batch that fails
+    is retried in parts.
     """
     ordered = sorted(leases, key=lambda lease: lease.job_id)
     if not ordered:
@@ -79,12 +58,9 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     def extend_lease_batch(batch: Sequence[Lease]) -> None:
         rows.extend(_execute_lease_renewal(batch, using))
 
-    if connections[using].in_atomic_block:  # An error aborts the caller's transaction, so do not retry.
-        extend_lease_batch(ordered)
-    else:
-        process_batch_isolating_errors(
-            extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
-        )
+    process_batch_isolating_errors(
+        extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
+    )
     renewed = frozenset((row[0], row[1], row[2]) for row in rows)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
     rejections = _ignore_lease_expiry_of_locked_jobs(

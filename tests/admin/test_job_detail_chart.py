@@ -11,8 +11,8 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import consumer
 from django_pgqueue.models import Event, Failure, Job, Rejection
+from testproject import consumer
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, expire_and_reclaim, new_job
 

@@ -8,12 +8,12 @@ from typing import Any
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.monitoring.history import format_timestamp
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
 BASE = "/admin/django_pgqueue/"

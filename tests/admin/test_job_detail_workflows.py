@@ -9,9 +9,10 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 
-from django_pgqueue import chain, consumer, group, operations, task
+from django_pgqueue import chain, group, operations, task
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring import explain, workflows
+from testproject import consumer
 from tests.admin.helpers import capture_queries, get_page_text
 from tests.support.tools import claim_one
 

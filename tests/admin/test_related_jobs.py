@@ -12,7 +12,6 @@ from django.core.management import call_command
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import consumer
 from django_pgqueue.admin.jobs import JobAdmin
 from django_pgqueue.admin.search import JobSearch
 from django_pgqueue.constants import FailureKind
@@ -22,6 +21,7 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.history import MAX_SHOWN_RELATED_JOBS
 from django_pgqueue.monitoring.status import fetch_failure_groups, queue_status
 from django_pgqueue.tracebacks import FormattedException
+from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.admin.helpers import get_page_text
 from tests.support.tools import claim_one, new_job, new_jobs

@@ -2,8 +2,9 @@
 
 import pytest
 
-from django_pgqueue import consumer
 from django_pgqueue.jobs.progress import Progress, save_progress
+from testproject import consumer
+from tests.support.tools import claim_one
 
 from .checker import PageChecker
 
@@ -16,7 +17,7 @@ def test_progress_bar_follows_the_import_despite_a_failed_request(checker: PageC
     page.set_input_files("#id_file", {"name": "a.csv", "mimeType": "text/csv", "buffer": b"sku,name\nA,a\n"})
     page.get_by_role("button", name="Import").click()
     page.get_by_text("Waiting to start.").wait_for()
-    [lease] = consumer.claim(worker="A")
+    lease = claim_one("A")
     save_progress([(lease, Progress(0.4, "rows read"))], using="default")
     page.locator("progress[value='40']").wait_for()
     checker.check_page()

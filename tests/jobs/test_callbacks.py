@@ -10,12 +10,14 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection
 
-from django_pgqueue import Rate, chain, consumer, operations, task
+from django_pgqueue import Rate, chain, operations, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import assert_enqueued, run_jobs
+from testproject import consumer
 from tests.support.harness import ProcessHarness
+from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db
 
@@ -121,7 +123,7 @@ def test_callback_keeps_its_options_and_inherits_headers() -> None:
 )
 def test_failure_callback_is_enqueued_atomically_with_the_job_failure(record_failure: Any) -> None:
     result = fail.using(on_failure=report.using(priority=7)).enqueue()
-    (lease,) = consumer.claim(worker="test")
+    lease = claim_one("test")
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job ADD CONSTRAINT no_callback CHECK (priority <> 7)")
         try:
@@ -137,7 +139,7 @@ def test_failure_callback_is_enqueued_atomically_with_the_job_failure(record_fai
 
 def test_lease_expiry_of_cancelled_job_does_not_trigger_failure_callback() -> None:
     result = fail.enqueue()
-    (lease,) = consumer.claim(worker="test")
+    lease = claim_one("test")
     result.cancel()
     expire_lease(lease)
     assert Job.objects.get().state == "cancelled"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection
 
-from django_pgqueue import chain, consumer, operations, task
+from django_pgqueue import chain, operations, task
 from django_pgqueue.compat import task_backends
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.callbacks import DUE_CALLBACK
@@ -22,6 +22,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import cancel_dependents
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.memory import JOBS, collect_and_run_jobs
+from testproject import consumer
+from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db
 
@@ -59,7 +61,7 @@ def get_callbacks() -> list[tuple[int, str]]:
 
 
 def claim_and_request_cancellation(job_id: int) -> Any:
-    (lease,) = consumer.claim(worker="A")
+    lease = claim_one("A")
     operations.cancel(job_id)
     assert get_callbacks() == []
     return lease

@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_GENERATION, State, Verdict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
-from django_pgqueue.jobs import renew as jobs_renew
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
+from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
@@ -160,7 +159,7 @@ def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
     assert row(last).state == "ready"
     expire(last_but_one, usual)
     assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [usual]
-    (reply,) = jobs_renew.renew([recover_lease(last_but_one)._replace(generation=1)]).lost
+    (reply,) = consumer.renew([recover_lease(last_but_one)._replace(generation=1)]).lost
     assert reply.verdict == Verdict.SUPERSEDED
 
 
@@ -194,7 +193,7 @@ def test_job_ids_and_claim_counters_can_exceed_32_bits():
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
-    assert jobs_renew.renew([lease]).renewed == {lease.key}
+    assert consumer.renew([lease]).renewed == {lease.key}
     assert consumer.complete(lease) == Verdict.ACCEPTED
 
 
@@ -215,7 +214,7 @@ def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
         leases = claim.claim(worker="A", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=50))
     with django_assert_num_queries(1):
-        jobs_renew.renew(leases)
+        consumer.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in leases], using="default")
 

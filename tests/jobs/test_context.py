@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
-from django_pgqueue import JobCancelled, LeaseLost, consumer
+from django_pgqueue import JobCancelled, LeaseLost
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
@@ -13,6 +13,7 @@ from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.holding import build_job_context, heartbeat_running
 from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, row

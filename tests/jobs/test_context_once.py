@@ -7,12 +7,13 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 
-from django_pgqueue import LeaseLost, consumer
+from django_pgqueue import LeaseLost
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context, inject_insert_conflicts
 from tests.support.tools import (
     DatabaseThread,

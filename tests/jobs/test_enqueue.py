@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from django_pgqueue import InvalidPayload, chain, step, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
-from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import JobSelection, claim
 from django_pgqueue.models import Job
+from testproject.consumer import complete
 from testproject.shop.models import Order
 
 T = TypeVar("T")

@@ -8,13 +8,14 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
 
-from django_pgqueue import consumer, operations, task
+from django_pgqueue import operations, task
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import run_jobs
+from testproject import consumer
 from tests.support.tools import (
     DatabaseThread,
     claim_one,

@@ -9,13 +9,14 @@ from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
-from django_pgqueue import consumer, task
+from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_enqueued, run_jobs
+from testproject import consumer
 from tests.support.tools import DatabaseThread, claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)

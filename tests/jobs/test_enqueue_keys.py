@@ -12,9 +12,9 @@ from django.db import connection, connections, transaction
 from django_pgqueue import Limit, operations, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_enqueued
 from django_pgqueue.constants import Verdict
-from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Effect, Event, Job
+from testproject.consumer import complete, fail, release
 from testproject.shop.models import Order
 
 WORKER = "worker-1"

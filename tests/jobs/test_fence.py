@@ -6,10 +6,11 @@ import logging
 import pytest
 from django.db import DatabaseError, connection, transaction
 
-from django_pgqueue import LeaseLost, consumer
+from django_pgqueue import LeaseLost
 from django_pgqueue.jobs import reclaim
 from django_pgqueue.jobs.fence import WorkerShutdown
 from django_pgqueue.models import Job, Rejection
+from testproject import consumer
 from testproject.shop.models import Order
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context
 from tests.support.tools import (

@@ -8,7 +8,7 @@ from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import DatabaseError, OperationalError, connection, transaction
 
-from django_pgqueue import LeaseLost, consumer, task
+from django_pgqueue import LeaseLost, task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload, JobCancelled
@@ -17,6 +17,7 @@ from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs.callbacks import encode_failure_callback
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.attempt.executor import JobExecutor
+from testproject import consumer
 from testproject.shop.models import Order
 from tests.support.holding import build_claimed_job, build_job_context, disconnect_at_commit
 from tests.support.tools import (

@@ -10,10 +10,11 @@ from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import LeaseLost, task
-from django_pgqueue.jobs import reclaim, renew, store
+from django_pgqueue.jobs import reclaim, store
 from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.testing import run_jobs
+from testproject import consumer
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.support.holding import build_job_context, heartbeat_running, inject_insert_conflicts
@@ -172,7 +173,7 @@ def test_heartbeat_does_not_report_lost_lease_while_job_locks_its_row():
 def test_strict_lease_checking_rejects_renewal_of_expired_lease():
     context = short_lease_context(may_expire_early=True)
     wait_for_lease_expiry(context)
-    assert [reply.verdict for reply in renew.renew([context.claimed_job.lease]).lost] == ["expired"]
+    assert [reply.verdict for reply in consumer.renew([context.claimed_job.lease]).lost] == ["expired"]
 
 
 @pytest.mark.parametrize("block", ["fence", "complete"])

@@ -5,12 +5,13 @@ from datetime import timedelta
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import consumer, tracebacks
+from django_pgqueue import tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Failure
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
 from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 

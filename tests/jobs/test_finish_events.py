@@ -7,13 +7,14 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer, tracebacks
+from django_pgqueue import tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 
@@ -55,7 +56,7 @@ def test_releasing_unstarted_job_records_no_event(lease):
     assert events() == []
 
 
-def test_releasing_started_job_through_consumer_api_records_event(lease):
+def test_release_without_note_records_event_with_empty_note(lease):
     assert consumer.release(lease, started=True) == Verdict.ACCEPTED
     assert events() == [(lease.job_id, 1, "released", "A", "")]
 

@@ -10,9 +10,9 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from django_pgqueue import JobContext, consumer
+from django_pgqueue import JobContext
 from django_pgqueue.compat import TaskResultStatus
-from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claimed_job import CommittedResult
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease, build_lease_exclusion_params, build_lease_sql_params
@@ -21,6 +21,7 @@ from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.models import Job
 from django_pgqueue.tracebacks import format_exception_as_text
 from django_pgqueue.worker.pools import ipc
+from testproject import consumer
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
 
 pytestmark = pytest.mark.django_db
@@ -111,7 +112,7 @@ def test_claim_time_keeps_microseconds_during_dst_transition(
     (found,) = claim.find_orphaned_leases(worker="me", known={lease.key}, lease=MINUTE, using="default")
     assert found.claimed == int(second.timestamp()) * 1_000_000 + 123457
     assert found.claimed_at == (second if use_tz else second.astimezone(ZoneInfo(zone)).replace(tzinfo=None))
-    assert renew.renew([found]).renewed == {found.key}
+    assert consumer.renew([found]).renewed == {found.key}
     assert consumer.complete(lease) == "superseded"
     assert consumer.complete(found) == "accepted"
 

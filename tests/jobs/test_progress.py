@@ -11,7 +11,6 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer
 from django_pgqueue.compat import task_backends
 from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.claim import ClaimSize
@@ -21,6 +20,7 @@ from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_prog
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.holding import build_job_context, heartbeat_running
 from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, new_jobs, row, session

@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import LeaseLost, consumer, task
+from django_pgqueue import LeaseLost, task
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.holding import LEASE_LOSS_CASES, build_claimed_job, build_job_context, heartbeat_running
 from tests.support.tools import (
@@ -354,7 +355,7 @@ def test_write_is_rejected_and_logged_even_if_recording_fails(caplog):
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     (second,) = reclaim.reclaim(worker="B")
     assert consumer.complete(first) == "superseded"
-    assert renew.renew([first]).lost[0].verdict == "superseded"
+    assert consumer.renew([first]).lost[0].verdict == "superseded"
     assert consumer.complete(second) == "accepted"
     assert not Rejection.objects.exists()
     assert [record.event for record in caplog.records].count("rejection_not_saved") == 2

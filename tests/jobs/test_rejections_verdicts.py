@@ -7,11 +7,11 @@ from datetime import timedelta
 import pytest
 from django.db import OperationalError
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure, Job, Rejection
+from testproject import consumer
 from tests.support.holding import disconnect_at_commit
 from tests.support.tools import (
     claim_one,

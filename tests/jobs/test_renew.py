@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import renew as jobs_renew
+from testproject import consumer
 from tests.support.tools import LONG, claim_one, new_job, row
 from tests.support.writes import renew
 
@@ -27,7 +27,7 @@ def test_renewing_one_lease_does_not_renew_other_leases_of_the_worker():
     lease = claim_one("same name")
     assert lease.job_id == own
     before = row(old).lease_until
-    jobs_renew.renew([lease])
+    consumer.renew([lease])
     assert row(old).lease_until == before
 
 

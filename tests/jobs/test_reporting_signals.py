@@ -16,7 +16,6 @@ from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished, task_started
 from django_pgqueue.constants import FailureKind, JobWriteKind, State, Verdict
-from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import send_terminated_job_signals
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
@@ -260,14 +259,6 @@ def test_enqueued_signal_is_sent_inside_callers_transaction(received_signals) ->
         double.enqueue(1)
         assert [name for name, _, _ in received_signals] == ["enqueued"]
         raise ZeroDivisionError
-
-
-@pytest.mark.django_db
-def test_consumer_api_sends_no_task_started_or_task_finished(received_signals) -> None:
-    double.enqueue(1)
-    (lease,) = claim(worker="w-1")
-    complete(lease, 2)
-    assert [name for name, _, _ in received_signals] == ["enqueued"]
 
 
 @pytest.mark.django_db(transaction=True)

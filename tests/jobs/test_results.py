@@ -15,12 +15,12 @@ from django_pgqueue import JobContext
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
 from django_pgqueue.constants import State, Verdict
-from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.results import get_signal_sender, task_result_from_lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations.transitions import cancel, retry
+from testproject.consumer import complete, fail, release
 from tests.worker.batches import run_worker, succeed
 
 WORKER = "worker-1"

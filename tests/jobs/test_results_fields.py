@@ -8,10 +8,11 @@ from datetime import date, timedelta
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_pgqueue import consumer, task
+from django_pgqueue import task
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResultStatus, task_backends
 from django_pgqueue.jobs.progress import Progress
 from django_pgqueue.models import Job
+from testproject import consumer
 from tests.support.tools import claim_one
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]

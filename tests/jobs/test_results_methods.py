@@ -13,11 +13,11 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, connections, transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_backends
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.results import JobResult
 from django_pgqueue.models import Event, Job
+from testproject import consumer
 from tests.support.tools import DatabaseThread, claim_one
 from tests.worker.batches import run_worker, succeed
 

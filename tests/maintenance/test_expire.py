@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from django_pgqueue import consumer, operations, task
+from django_pgqueue import operations, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_finished
 from django_pgqueue.jobs import reclaim
 from django_pgqueue.maintenance import expire
 from django_pgqueue.models import Event, Job
+from testproject import consumer
 from tests.support.tools import claim_one, new_job, row, session
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -10,7 +10,6 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
@@ -22,6 +21,7 @@ from django_pgqueue.maintenance.prune import (
     get_retention_rules,
 )
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
+from testproject import consumer
 from tests.support.rows import (
     DAY,
     build_job_pruner,

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.prune import (
     MIN_RETENTION,
@@ -18,6 +17,7 @@ from django_pgqueue.maintenance.prune import (
     get_retention_rules,
 )
 from django_pgqueue.models import Job
+from testproject import consumer
 from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs, prune_until_done
 from tests.support.tools import claim_one, new_job
 

@@ -12,8 +12,8 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.utils import timezone
 
-from django_pgqueue import consumer
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
+from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -9,9 +9,9 @@ from django.db import IntegrityError, connection, transaction
 from django_pgqueue import task
 from django_pgqueue.compat import TaskResultStatus, task_backends
 from django_pgqueue.constants import State, Verdict
-from django_pgqueue.consumer import complete
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Failure, Job, Rejection
+from testproject.consumer import complete
 
 
 @task

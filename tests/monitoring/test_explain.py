@@ -7,10 +7,11 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from django_pgqueue import chain, consumer, operations, task
+from django_pgqueue import chain, operations, task
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Queue, Worker
+from testproject import consumer
 from tests.support.history import get_history_summary
 from tests.support.tools import claim_one, expire, new_job, save_outcome_batch
 

@@ -6,10 +6,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
+from testproject import consumer
 from tests.support.history import get_history_summary
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 

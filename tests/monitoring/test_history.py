@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.monitoring.history import AttemptStatus
+from testproject import consumer
 from tests.support.history import load_job_history
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
 

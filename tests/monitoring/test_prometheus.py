@@ -12,7 +12,6 @@ import pytest
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
@@ -26,6 +25,7 @@ from django_pgqueue.monitoring.prometheus import (
     render_metrics,
 )
 from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
+from testproject import consumer
 from tests.worker.factories import make_lease_for_queue
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -14,13 +14,14 @@ from django.db.models.functions import RowNumber
 from django.utils import timezone
 
 import django_pgqueue
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR, Verdict
-from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import succeed
 
@@ -107,7 +108,7 @@ def test_revoking_lease_requeues_job_and_rejects_completion_by_old_worker() -> N
     event = Event.objects.get()
     assert (event.kind, event.generation, event.actor, event.note) == ("lease_revoked", 1, "anna", "from A")
     assert consumer.complete(lease) == Verdict.NOT_RUNNING
-    assert renew.renew([lease]).lost
+    assert consumer.renew([lease]).lost
     assert claim_one("B").attempt == 2
     assert consumer.complete(lease) == Verdict.SUPERSEDED
 

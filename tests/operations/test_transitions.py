@@ -6,17 +6,18 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
-from django_pgqueue import Backoff, JobContext, consumer, task
+from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, State, Verdict
-from django_pgqueue.consumer import fail
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.jobs import reclaim, renew
+from django_pgqueue.jobs import reclaim
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import retry
+from testproject import consumer
+from testproject.consumer import fail
 from tests.support.tools import (
     DatabaseThread,
     claim_one,
@@ -228,7 +229,7 @@ def test_retry_clears_cancel_request():
     job_id = create_job_in_state("cancelled")
     transitions.retry(job_id)
     lease = claim_one()
-    assert renew.renew([lease]).cancel_requested == frozenset()
+    assert consumer.renew([lease]).cancel_requested == frozenset()
     assert consumer.release(lease) == Verdict.ACCEPTED
     assert row(job_id).state == "ready"
 
@@ -244,9 +245,9 @@ def test_second_cancel_request_keeps_the_time_of_the_first():
 def test_heartbeat_reports_cancel_request():
     job_id = new_job()
     lease = claim_one()
-    assert renew.renew([lease]).cancel_requested == frozenset()
+    assert consumer.renew([lease]).cancel_requested == frozenset()
     transitions.cancel(job_id)
-    reply = renew.renew([lease])
+    reply = consumer.renew([lease])
     assert reply.renewed == reply.cancel_requested == {lease.key}
 
 

@@ -9,7 +9,7 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
-from django_pgqueue import consumer, operations, task
+from django_pgqueue import operations, task
 from django_pgqueue.constants import State
 from django_pgqueue.db import notify
 from django_pgqueue.jobs import claim
@@ -27,6 +27,7 @@ from django_pgqueue.policies.limits import (
 )
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate
+from testproject import consumer
 from tests.support.tools import claim_one, expire, new_job, session
 from tests.worker.batches import run_worker
 
@@ -284,7 +285,6 @@ def test_rate_limited_jobs_are_not_prefetched(is_override):
         pytest.param(lambda lease: consumer.release(lease, started=True), 0, id="release"),
         pytest.param(lambda lease: consumer.fail(lease, ValueError(), delay=timedelta(0)), 1, id="retry"),
         pytest.param(lambda lease: operations.revoke_lease(lease.job_id, generation=1), 1, id="revoke"),
-        pytest.param(lambda lease: consumer.reclaim(worker="B"), 1, id="consumer reclaim"),
         pytest.param(lambda lease: run_worker(), 1, id="worker reclaim"),
     ],
 )
@@ -439,10 +439,6 @@ def test_workers_are_notified_when_concurrency_limit_has_room_again(monkeypatch)
     (job, _) = create_blocked_jobs(2, "it's", concurrency=1)
     run_unblock("it's")
     transitions.cancel(job)
-    assert sent == ["django_pgqueue_blocked, '\nit''s'"]
-    run_unblock("it's")
-    sent.clear()
-    consumer.complete(claim_one())  # A custom consumer has no worker loop to unblock the next job.
     assert sent == ["django_pgqueue_blocked, '\nit''s'"]
 
 

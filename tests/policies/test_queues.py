@@ -10,12 +10,20 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
+from testproject import consumer
 from tests.support.databases import build_database_url
-from tests.support.tools import claim_one, expire, new_job, new_jobs
+from tests.support.tools import (
+    claim_one,
+    claim_with_queue_settings,
+    expire,
+    new_job,
+    new_jobs,
+    reclaim_with_queue_settings,
+)
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -24,7 +32,7 @@ HOUR = timedelta(hours=1)
 
 
 def claim_ids(**params: object) -> list[int]:
-    return [lease.job_id for lease in consumer.claim(worker="w", limit=10, **params)]
+    return [lease.job_id for lease in claim_with_queue_settings(worker="w", limit=10, **params)]
 
 
 def states(queue: str) -> list[str]:
@@ -40,10 +48,10 @@ def test_paused_queue_is_not_claimed_or_reclaimed(paused: str) -> None:
     operations.pause_queue(paused)
     assert claim_ids() == ([] if paused == "*" else [other])
     assert claim_ids(queues=["emails"]) == []
-    assert consumer.reclaim(worker="w", limit=10) == []
+    assert reclaim_with_queue_settings(worker="w", limit=10) == []
     operations.resume_queue(paused)
     assert waiting in claim_ids()
-    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [expired_id]
+    assert [lease.job_id for lease in reclaim_with_queue_settings(worker="w", limit=10)] == [expired_id]
 
 
 def test_pause_expires_by_database_clock() -> None:
@@ -76,7 +84,7 @@ def test_expired_lease_counts_toward_queue_concurrency() -> None:
     assert claim_ids() == [expired_id]
     expire(expired_id)
     assert claim_ids() == []
-    assert [lease.job_id for lease in consumer.reclaim(worker="w", limit=10)] == [expired_id]
+    assert [lease.job_id for lease in reclaim_with_queue_settings(worker="w", limit=10)] == [expired_id]
     assert claim_ids() == []
 
 

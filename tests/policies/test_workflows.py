@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import JobContext, Snooze, chain, consumer, group, operations, task
+from django_pgqueue import JobContext, Snooze, chain, group, operations, task
 from django_pgqueue.constants import FailureKind, State, Verdict
 from django_pgqueue.exceptions import PrerequisiteFailed
 from django_pgqueue.jobs import finish, outcomes
@@ -20,6 +20,7 @@ from django_pgqueue.maintenance.prune import RetentionRule
 from django_pgqueue.models import Failure, Job, Prerequisite
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import unblock_dependents, unblock_or_cancel_dependents
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.tools import claim_one, expire, finalize_and_report, new_job, session
 from tests.worker.batches import run_worker
@@ -172,7 +173,7 @@ def test_step_that_tolerates_failures_receives_none_as_result_of_failed_step() -
     assert results.last.return_value == [[None, None, 3]]
 
 
-@pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "consumer", "revoke lease"])
+@pytest.mark.parametrize("how", ["cancel", "delete", "expire", "exhaust", "fail", "revoke lease"])
 def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
     """The periodic scan does not run here, so each code path must cancel the dependents itself."""
     params = {"expires": timedelta(seconds=0.1)} if how == "expire" else {}
@@ -194,19 +195,13 @@ def test_every_unsuccessful_outcome_cancels_dependents(how: str) -> None:
             Job.objects.filter(pk=job_id).update(max_attempts=1)
             expire(job_id)
             assert finalize_and_report() == 1
-        case "consumer":
+        case "fail":
             assert consumer.fail(claim_one(), ValueError("no")) == Verdict.ACCEPTED
         case "revoke lease":
             lease = claim_one()
             operations.cancel(first)
             operations.revoke_lease(first, generation=lease.generation)
     assert states()[-2:] == ["cancelled", "cancelled"]
-
-
-def test_completing_job_through_consumer_api_unblocks_its_dependents() -> None:
-    chain(add.s(1), add.s(2)).enqueue()
-    assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
-    assert states() == ["done", "ready"]
 
 
 def test_workflow_continues_after_step_completes_or_postpones_itself() -> None:

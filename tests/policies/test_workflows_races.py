@@ -8,11 +8,12 @@ from datetime import timedelta
 import pytest
 from django.db import connection, connections, transaction
 
-from django_pgqueue import chain, consumer, group, operations
+from django_pgqueue import chain, group, operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents
+from testproject import consumer
 from tests.support.tools import claim_one, session
 from tests.worker.batches import run_worker
 

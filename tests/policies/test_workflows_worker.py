@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db import transaction
 
-from django_pgqueue import chain, consumer, group, task
+from django_pgqueue import chain, group, task
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.lease import Lease
@@ -16,6 +16,7 @@ from django_pgqueue.policies.workflows import (
     DependencyResolver,
 )
 from django_pgqueue.worker.reporter import JobOutcomeReporter
+from testproject import consumer
 from tests.support.tools import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -9,7 +9,6 @@ from typing import Any
 
 from django.db import connection, connections
 
-from django_pgqueue import consumer
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.jobs.lease import Lease, seconds_since_boot
@@ -17,6 +16,7 @@ from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
+from testproject import consumer
 from testproject.lab.proxy import Proxy, Trap
 from testproject.lab.target import Target
 from tests.support.tools import WAIT_TIMEOUT, expire, expire_and_reclaim

@@ -15,6 +15,7 @@ from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs, report_exhausted_jobs
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.policies.queues import QueueSelector, claim_within_limits
 from django_pgqueue.policies.workflows import update_dependents_and_report_cancellations
 from testproject.lab.waiting import until
 
@@ -35,6 +36,25 @@ def new_jobs(count: int, **columns: Any) -> list[int]:
 def claim_one(worker: str = "A", queues: list[str] | None = None, **kwargs: Any) -> Lease:
     (lease,) = claim.claim(worker=worker, selection=claim.JobSelection(queues=queues), **kwargs)
     return lease
+
+
+def claim_with_queue_settings(
+    *, worker: str, limit: int, queues: list[str] | None = None, lease: timedelta = LONG
+) -> list[Lease]:
+    """Claim ready jobs as a new worker does, respecting queue pauses and queue concurrency."""
+    selector = QueueSelector(queues, frozenset(), using="default")
+    selection, size = claim.JobSelection(queues=selector.rotate_queues()), claim.ClaimSize(limit=limit)
+    return claim_within_limits(
+        selection, size, selector.queue_settings, worker=worker, lease=lease, using="default"
+    ).leases
+
+
+def reclaim_with_queue_settings(*, worker: str, limit: int, lease: timedelta = LONG) -> list[Lease]:
+    """Reclaim expired jobs from the queues that a worker would choose, without a grace period."""
+    names = QueueSelector(None, frozenset(), using="default").refresh_queue_filter()
+    return reclaim.reclaim(
+        worker=worker, queues=names["queues"], excluded_queues=names["excluded"], limit=limit, lease=lease
+    )
 
 
 def expire(*job_ids: int, ago: timedelta = timedelta(seconds=1)) -> None:

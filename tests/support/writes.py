@@ -4,12 +4,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import renew as jobs_renew
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import claim_one, expire, expire_and_reclaim, row
 
 SECOND = timedelta(seconds=1)
@@ -40,7 +39,7 @@ def snooze(lease):
 
 
 def renew(lease):
-    reply = jobs_renew.renew([lease])
+    reply = consumer.renew([lease])
     if reply.renewed:
         return Verdict.ACCEPTED
     (rejection,) = reply.lost

@@ -10,8 +10,9 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import close_old_connections, connections, transaction
 
-from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, consumer, task
+from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, task
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from testproject.shop.models import Order
 
 log: list[Any] = []  # Values recorded by tasks. Rollbacks do not affect this list.

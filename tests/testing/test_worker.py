@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from django.test import TestCase
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.testing.worker import InlineWorker
+from testproject import consumer
 from tests.testing import tasks
 from tests.testing.test_transactions import orders
 

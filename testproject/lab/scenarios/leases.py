@@ -8,13 +8,13 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import LEASE, FencingMode
-from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import JobSelection
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
+from testproject import consumer
 
 from ..context import ScenarioContext
 from ..scenario import Scenarios
@@ -62,8 +62,8 @@ def stale_writes(lab: ScenarioContext) -> None:
     (new,) = reclaim.reclaim(worker="worker-B", using=ALIAS)
     lab.record.call("reclaim.reclaim(worker='worker-B')", _describe_lease(new))
     lab.check("the job is reclaimed at generation 2", new.generation == 2, new.generation)
-    renewal = renew.renew([old], using=ALIAS)
-    lab.record.call("renew.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
+    renewal = consumer.renew([old], using=ALIAS)
+    lab.record.call("consumer.renew([generation 1])", [str(lost.verdict) for lost in renewal.lost])
     error = RuntimeError("too late")
     replies = [
         _complete(lab, old),
@@ -123,8 +123,8 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         replies == ["cancellation requested"],
         replies,
     )
-    renewal = renew.renew([lease], using=ALIAS)
-    lab.record.call("renew.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
+    renewal = consumer.renew([lease], using=ALIAS)
+    lab.record.call("consumer.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
     lab.check("the next heartbeat reports the cancellation request", lease.key in renewal.cancel_requested)
 
 

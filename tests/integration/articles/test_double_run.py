@@ -9,9 +9,9 @@ import threading
 import psycopg
 import pytest
 
-from django_pgqueue import consumer
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.context import JobContext
+from testproject import consumer
 from testproject.lab.article_worker import CLAIM, EFFECT, FENCED, RENEW
 from testproject.lab.scenarios.article_sql import ATTEMPT_SCHEMA, ONE_JOB
 from tests.support.tools import (
@@ -126,7 +126,7 @@ def test_worker_can_complete_job_with_expired_lease_if_nobody_reclaimed_it(a):
     assert get_effects(a) == [(1, "A")]
 
 
-def test_consumer_api_rejects_and_records_stale_completion():
+def test_package_rejects_and_records_stale_completion():
     job_id = new_job(payload={"args": [42], "kwargs": {}})
     old = claim_one("A")
     newer = expire_and_reclaim(old, "B")

@@ -10,13 +10,13 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import LeaseLost
-from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Rejection
+from testproject import consumer
 from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
 from testproject.shop.models import Order, Receipt
 from tests.support.tools import (
@@ -121,7 +121,7 @@ def test_lease_deadline_counts_from_claim_not_from_transaction_start():
         assert claimed_until - started > duration + timedelta(seconds=1)
 
         before = database_now()
-        assert renew.renew([lease]).renewed == {lease.key}
+        assert consumer.renew([lease]).renewed == {lease.key}
         assert row(lease.job_id).lease_until >= before + duration
 
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from django.db import connection
 
-from django_pgqueue import consumer, operations, task
+from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs import bulk, claim, enqueue, finish, reclaim, rejections, renew, store
@@ -28,6 +28,7 @@ from django_pgqueue.worker.loop.idle_exit import HAS_DUE_JOBS_SQL
 from django_pgqueue.worker.loop.listener import CANCEL_REQUESTS_SQL
 from django_pgqueue.worker.loop.reclaimer import ExpiredLeaseReclaimer
 from django_pgqueue.worker.options import WorkerSettings
+from testproject import consumer
 from tests.integration.plans.explain import explain_all
 from tests.support.tools import new_jobs
 

@@ -24,20 +24,22 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from django_pgqueue import consumer, tracebacks
+from django_pgqueue import tracebacks
 from django_pgqueue.constants import FailureKind, JobWriteKind
+from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import finish as jobs_finish
-from django_pgqueue.jobs import outcomes, renew
+from django_pgqueue.jobs import outcomes
 from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
-from django_pgqueue.jobs.lease import Lease, LeaseKey
+from django_pgqueue.jobs.lease import Lease, LeaseKey, build_lease_exclusion_params
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.property.connections import ConnectionThread
 from tests.integration.property.model import FINISHED, UNFINISHED, Job, claimable
@@ -253,10 +255,19 @@ class JobStateMachine(RuleBasedStateMachine):
             and job.id != self.locked
             and (job.id, job.generation) not in left_alone
         ][:limit]
-        keys = [lease.key for lease in held]
-        got = session.do(
-            lambda: jobs_reclaim.reclaim(worker=session.name, held=keys, limit=limit, lease=HOUR)
-        )
+        params = {
+            "queues": None,
+            "excluded": [],
+            **build_lease_exclusion_params([lease.key for lease in held]),
+        }
+
+        def scan_and_reclaim() -> list[Lease]:
+            job_ids = None
+            if holds:
+                job_ids = [key[0] for key in fetch_all(jobs_reclaim.SELECT_EXPIRED_LEASES, params, "default")]
+            return jobs_reclaim.reclaim(worker=session.name, only_ids=job_ids, limit=limit, lease=HOUR)
+
+        got = session.do(scan_and_reclaim)
         assert [lease.job_id for lease in got] == expected
         self.check_claims(got, session.name, Job.reclaim)
 
@@ -319,7 +330,7 @@ class JobStateMachine(RuleBasedStateMachine):
             else:
                 lost[key] = verdict
         asked = [fenced(lease, strict) for lease, _ in chosen.values()]
-        reply = self.run_on(number, lambda: renew.renew(asked))
+        reply = self.run_on(number, lambda: consumer.renew(asked))
         assert (reply.renewed, reply.busy, reply.cancel_requested) == tuple(expected.values())
         assert {item.key: str(item.verdict) for item in reply.lost} == lost
 

@@ -9,7 +9,7 @@ from django.db import transaction
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job as Row
@@ -29,6 +29,7 @@ from tests.integration.property.test_job_state_machine import (
     sessions,
 )
 from tests.integration.property.test_job_state_machine import limits as counts
+from tests.support.tools import claim_with_queue_settings, reclaim_with_queue_settings
 
 CONCURRENCY = {"one": 1, "two": 2}
 keys = st.sampled_from([*CONCURRENCY])
@@ -171,7 +172,7 @@ class PolicyStateMachine(JobStateMachine):
     def claim_from_unpaused_queues(self, number: int, limit: int) -> None:
         session = self.get_idle_connection(number)
         expected = claimable([job for job in self.jobs.values() if not self.is_paused(job)], limit)
-        got = session.do(lambda: consumer.claim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(lambda: claim_with_queue_settings(worker=session.name, limit=limit, lease=HOUR))
         assert {lease.job_id for lease in got} == {job.id for job in expected}
         self.check_claims(got, session.name, Job.claim)
 
@@ -186,7 +187,7 @@ class PolicyStateMachine(JobStateMachine):
             and not (job.is_out_of_attempts or job.cancel_requested or self.is_paused(job))
             and job_id != self.locked
         ]
-        got = session.do(lambda: consumer.reclaim(worker=session.name, limit=limit, lease=HOUR))
+        got = session.do(lambda: reclaim_with_queue_settings(worker=session.name, limit=limit, lease=HOUR))
         assert [lease.job_id for lease in got] == expected[:limit]
         self.check_claims(got, session.name, Job.reclaim)
 

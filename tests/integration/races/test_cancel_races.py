@@ -5,12 +5,12 @@ from collections import Counter
 import pytest
 from django.db import transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, renew
+from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from tests.support.tools import (
     DatabaseThread,
     claim_one,
@@ -47,7 +47,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
         else:
             (lease,) = claimed
             assert (job.state, job.generation) == ("running", 1)
-            assert renew.renew([lease]).cancel_requested == {lease.key}
+            assert consumer.renew([lease]).cancel_requested == {lease.key}
 
 
 def test_cancel_racing_with_completion_never_overwrites_result():
@@ -103,7 +103,7 @@ def test_cancelling_job_that_is_being_claimed_asks_its_worker_to_stop():
         cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     assert cancelling.result().message == "cancellation requested"
-    assert renew.renew([lease]).cancel_requested == {lease.key}
+    assert consumer.renew([lease]).cancel_requested == {lease.key}
 
 
 def test_cancelling_job_that_is_being_completed_reports_it_already_finished():

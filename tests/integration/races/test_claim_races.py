@@ -8,10 +8,11 @@ from django.db import connection, transaction
 from django.db.utils import OperationalError
 
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, outcomes, reclaim, renew
+from django_pgqueue.jobs import claim, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job, Rejection
+from testproject import consumer
 from tests.support.tools import (
     DatabaseThread,
     claim_one,
@@ -132,7 +133,7 @@ def test_lease_with_uncommitted_renewal_is_not_reclaimed():
     lease = claim_one()
     expire(job_id)
     with transaction.atomic():
-        assert renew.renew([lease]).renewed == {lease.key}
+        assert consumer.renew([lease]).renewed == {lease.key}
         assert DatabaseThread(lambda: reclaim.reclaim(worker="B")).result() == []
     assert reclaim.reclaim(worker="B") == []
 

@@ -5,11 +5,11 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure, Job, Rejection
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.tools import (
     WAIT_TIMEOUT,

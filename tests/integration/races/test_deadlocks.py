@@ -8,15 +8,15 @@ import pytest
 from django.db import connection, transaction
 from django.db.utils import DatabaseError
 
-from django_pgqueue import consumer
 from django_pgqueue.db.errors import get_sqlstate, retry_on_conflict
-from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
+from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.tracebacks import format_exception_as_text
+from testproject import consumer
 from testproject.shop.models import Order
 from tests.support.tools import WAIT_TIMEOUT, new_jobs, run_concurrently
 
@@ -119,7 +119,7 @@ def test_batches_in_opposite_orders_do_not_deadlock():
     def renew_and_release(batch):
         def work():
             for _ in range(50):
-                renew.renew(batch)
+                consumer.renew(batch)
                 with transaction.atomic():
                     shorten_deadlock_timeout()
                     finish.save_outcomes(

@@ -12,13 +12,14 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from django_pgqueue import task
-from django_pgqueue.jobs import enqueue, finish, renew, store
+from django_pgqueue.jobs import enqueue, finish, store
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Event, Job
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.worker import InlineWorker
+from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.tools import (
     WAIT_TIMEOUT,
@@ -179,7 +180,7 @@ def test_expiry_is_extended_although_the_worker_is_writing_to_the_job(
     leases = [] if write == "claim" else [claim_one()]
     writes = {
         "claim": claim_one,
-        "heartbeat": lambda: renew.renew(leases),
+        "heartbeat": lambda: consumer.renew(leases),
         "release": lambda: finish.save_outcomes([AttemptOutcome.released(*leases)], using="default"),
     }
     assert race_with_extension(enqueue_duplicate, writes[write]).existing

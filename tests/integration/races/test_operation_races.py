@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.constants import UNFINISHED_STATES, Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
@@ -15,6 +15,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION
+from testproject import consumer
 from tests.support.tools import claim_one, new_jobs, row, run_concurrently, run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)

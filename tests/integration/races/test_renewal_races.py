@@ -3,11 +3,11 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import Verdict
-from django_pgqueue.jobs import claim, reclaim, renew
+from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Rejection
+from testproject import consumer
 from tests.support.tools import (
     DatabaseThread,
     claim_one,
@@ -38,12 +38,12 @@ def test_lease_renewal_skips_locked_job_and_renews_the_others(short_lock_timeout
     leases = claim.claim(worker="A", size=ClaimSize(limit=3))
     with session() as other:
         other.execute(LOCK, [job_ids[1]])
-        reply = renew.renew(leases)
+        reply = consumer.renew(leases)
     assert {key[0] for key in reply.renewed} == {job_ids[0], job_ids[2]}
     assert {key[0] for key in reply.busy} == {job_ids[1]}
     assert reply.lost == ()
     assert not Rejection.objects.exists()
-    assert renew.renew(leases).renewed == {lease.key for lease in leases}
+    assert consumer.renew(leases).renewed == {lease.key for lease in leases}
 
 
 def test_heartbeat_detects_lost_lease_even_if_job_row_is_locked(short_lock_timeout):
@@ -52,7 +52,7 @@ def test_heartbeat_detects_lost_lease_even_if_job_row_is_locked(short_lock_timeo
     newer = expire_and_reclaim(lease)
     with session() as other:
         other.execute(LOCK, [lease.job_id])
-        reply = renew.renew([lease, newer])
+        reply = consumer.renew([lease, newer])
     assert [(item.generation, item.verdict) for item in reply.lost] == [(1, Verdict.SUPERSEDED)]
     assert reply.busy == {newer.key}
 
@@ -63,9 +63,9 @@ def test_lease_renewal_skips_job_that_another_worker_is_reclaiming(short_lock_ti
     expire(lease.job_id)
     with transaction.atomic():
         reclaim.reclaim(worker="B")
-        reply = DatabaseThread(lambda: renew.renew([lease])).result()
+        reply = DatabaseThread(lambda: consumer.renew([lease])).result()
         assert (reply.busy, reply.lost) == ({lease.key}, ())
-    assert renew.renew([lease]).lost[0].verdict == Verdict.SUPERSEDED
+    assert consumer.renew([lease]).lost[0].verdict == Verdict.SUPERSEDED
 
 
 def test_lease_renewal_skips_job_that_is_being_completed(short_lock_timeout):
@@ -73,8 +73,8 @@ def test_lease_renewal_skips_job_that_is_being_completed(short_lock_timeout):
     lease = claim_one("A")
     with transaction.atomic():
         consumer.complete(lease)
-        assert DatabaseThread(lambda: renew.renew([lease])).result().busy == {lease.key}
-    assert renew.renew([lease]).lost[0].verdict == Verdict.NOT_RUNNING
+        assert DatabaseThread(lambda: consumer.renew([lease])).result().busy == {lease.key}
+    assert consumer.renew([lease]).lost[0].verdict == Verdict.NOT_RUNNING
 
 
 def test_expired_lease_can_be_renewed_if_not_reclaimed():
@@ -82,6 +82,6 @@ def test_expired_lease_can_be_renewed_if_not_reclaimed():
     new_job()
     lease = claim_one("A")
     expire(lease.job_id)
-    assert renew.renew([lease]).renewed == {lease.key}
+    assert consumer.renew([lease]).renewed == {lease.key}
     assert reclaim.reclaim(worker="B") == []
     assert row(lease.job_id).attempts == 1

@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection, transaction
 
-from django_pgqueue import consumer, operations, task
+from django_pgqueue import operations, task
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
+from testproject import consumer
 from tests.support.tools import DatabaseThread, row, run_concurrently, wait_until_blocked
 
 pytestmark = pytest.mark.django_db(transaction=True)

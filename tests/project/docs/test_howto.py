@@ -14,15 +14,16 @@ from django.test.utils import isolate_apps
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import JobResult, PgQueueInstrumentor, chain, consumer, operations, step, task
+from django_pgqueue import JobResult, PgQueueInstrumentor, chain, operations, step, task
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.redaction import REDACTED
 from django_pgqueue.signals import completion_rejected, job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
+from testproject import consumer
 from testproject.shop.models import Receipt
-from tests.support.tools import expire
+from tests.support.tools import claim_one, expire
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -64,7 +65,8 @@ def test_staging_example_keeps_all_copied_jobs_from_running(open_page) -> None:
         page.run(through="jobs cancel --task")
         chain(step(noop), step(noop), allow_failure=True).enqueue()
         noop.using(on_failure=ignore_failure, max_attempts=1).enqueue()
-        assert len(consumer.claim(worker="production", limit=2)) == 2
+        claim_one("production")
+        claim_one("production")
         noop.enqueue()
         noop.using(run_after=timedelta(milliseconds=1)).enqueue()
         page.run(through="jobs cancel --all")
@@ -203,7 +205,7 @@ def test_recipes_page_examples_work(open_page, rf, settings) -> None:
 
 def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys) -> None:
     create_job(pk=42)
-    consumer.claim(worker="web-1")
+    claim_one("web-1")
     with open_page("docs/howto/troubleshooting.md") as page:
         page.run(through="jobs explain")
         assert "web-1" in capsys.readouterr().out
@@ -212,7 +214,7 @@ def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys)
 
 def test_signal_receiver_example_reports_rejected_write(open_page, capsys, request) -> None:
     create_job(pk=42)
-    [lease] = consumer.claim(worker="web-1")
+    lease = claim_one("web-1")
     operations.revoke_lease(42, generation=lease.generation)
     with open_page("docs/reference/signals.md") as page:
         receiver = page.run().report_rejection

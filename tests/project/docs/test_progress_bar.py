@@ -11,11 +11,12 @@ from django.contrib.auth.models import Permission, User
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from testproject.shop.models import Product, ProductImport
+from tests.support.tools import claim_one
 
 from .blocks import ROOT
 
@@ -58,7 +59,7 @@ def test_finished_import_is_complete_even_after_its_job_is_pruned(owner: Client)
 
 def test_running_import_shows_its_progress(owner: Client) -> None:
     url = upload(owner)
-    [lease] = consumer.claim(worker="A")
+    lease = claim_one("A")
     assert 'value="0"' in owner.get(url).text
     save_progress([(lease, Progress(0.5, "1 of 2 rows"))], using="default")
     page = owner.get(url).text

@@ -10,7 +10,6 @@ import pytest
 from django.db import connection
 from django.db.models.functions import Now
 
-from django_pgqueue import consumer
 from django_pgqueue.constants import MAX_WORKER_IDS, RETRY_DELAY
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
@@ -28,6 +27,7 @@ from django_pgqueue.models import (
     Worker,
 )
 from django_pgqueue.operations import transitions
+from testproject import consumer
 from testproject.lab.queue_invariants import INVARIANTS, find_violations
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs
 

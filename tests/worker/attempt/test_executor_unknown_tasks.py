@@ -12,7 +12,6 @@ from django.db.models import F
 
 from django_pgqueue import task
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
-from django_pgqueue.consumer import complete, fail, release
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.jobs.finish import save_outcomes
@@ -25,6 +24,7 @@ from django_pgqueue.worker.attempt.loader import (
     UnimportableTaskTracker,
     postpone_job_without_matching_task,
 )
+from testproject.consumer import complete, fail, release
 from tests.support.tools import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 

@@ -6,7 +6,6 @@ import threading
 
 import pytest
 
-from django_pgqueue import consumer
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
@@ -14,6 +13,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop.claimer import JobClaimer
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
+from testproject import consumer
 from tests.support.tools import claim_one, new_job, save_outcome_batch
 
 

@@ -9,9 +9,9 @@ import pytest
 from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import consumer, operations
+from django_pgqueue import operations
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs import claim, renew
+from django_pgqueue.jobs import claim
 from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.lease import Lease
@@ -23,6 +23,7 @@ from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan, ClaimSna
 from django_pgqueue.worker.loop.reclaimer import ExpiredLeaseReclaimer
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
+from testproject import consumer
 from tests.support.harness import ProcessHarness
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row
 from tests.worker.factories import make_claimed_job
@@ -55,7 +56,7 @@ def test_job_with_expired_lease_is_reclaimed_only_after_a_grace_period(monkeypat
         clock.now += seconds - 0.1
         assert reclaim(reclaimer) == []
         assert 0 < reclaimer.seconds_until_wakeup <= 0.11
-        assert renew.renew([lease]).renewed  # The owner renews within the grace period.
+        assert consumer.renew([lease]).renewed  # The owner renews within the grace period.
         clock.now += 10
         assert reclaim(reclaimer) == []
         assert reclaimer.is_idle
