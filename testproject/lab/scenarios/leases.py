@@ -16,6 +16,7 @@ from django_pgqueue.models import Rejection
 from django_pgqueue.operations import transitions
 from testproject import consumer
 
+from .. import invariants
 from ..context import ScenarioContext
 from ..scenario import Scenarios
 from ..target import ALIAS
@@ -49,6 +50,7 @@ def late_completion(lab: ScenarioContext) -> None:
             state,
         )
     _check_rejections(lab, [["complete", "expired", 1, 1]])
+    invariants.check(lab, ended=False)
 
 
 @scenarios.add("stale-writes", "Every write by a stale worker is rejected and recorded")
@@ -78,6 +80,7 @@ def stale_writes(lab: ScenarioContext) -> None:
     _check_rejections(
         lab, [[action, "superseded", 1, 2] for action in ("renew", "complete", "fail", "release")]
     )
+    invariants.check(lab)
 
 
 @scenarios.add("lost-claim-commit", "After a rolled-back claim, the worker ID identifies the job's owner")
@@ -93,6 +96,7 @@ def lost_claim_commit(lab: ScenarioContext) -> None:
     orphaned = claim.find_orphaned_leases(worker="worker-A", known=[], lease=second.duration, using=ALIAS)
     lab.record.call("claim.find_orphaned_leases(worker='worker-A')", len(orphaned))
     lab.check("worker A finds no leases under its ID", orphaned == [], len(orphaned))
+    invariants.check(lab, ended=False)
 
 
 @scenarios.add(
@@ -126,6 +130,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
     renewal = consumer.renew([lease], using=ALIAS)
     lab.record.call("consumer.renew([generation 1])", {"cancel_requested": len(renewal.cancel_requested)})
     lab.check("the next heartbeat reports the cancellation request", lease.key in renewal.cancel_requested)
+    invariants.check(lab, ended=False)
 
 
 def _claim(lab: ScenarioContext, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
