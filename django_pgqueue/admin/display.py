@@ -36,9 +36,6 @@ from .databases import DATABASE_PARAM, get_page_database
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
 
-# Python limits the number of digits that int() parses. Longer numbers are displayed as strings.
-MAX_INT_DIGITS = 4000
-
 
 # Django renders templates after the view returns, so this stays set until the request has finished.
 _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", default=None)

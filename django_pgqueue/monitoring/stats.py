@@ -219,11 +219,6 @@ class StatsCollector:
         return count
 
 
-def get_histogram_bucket_index(seconds: float) -> int:
-    """Return the zero-based index of the histogram bucket for a duration in seconds."""
-    return bisect_left(DURATION_BOUNDS, seconds)
-
-
 class Histogram:
     """A histogram with fixed upper bounds and an overflow bucket. Only one thread may write to it."""
 

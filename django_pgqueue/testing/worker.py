@@ -57,7 +57,7 @@ def exclude_from_query_count(using: str) -> Iterator[None]:
 class InlineWorker:
     """A worker for tests that runs one job at a time on the calling thread.
 
-    `process_job()` combines the steps `claim()`, `run()` and `save_outcome()`. Each job uses the options of
+    A job goes through the steps `claim()`, `run()` and `save_outcome()`. Each job uses the options of
     its own backend. Leases are not renewed.
     """
 
@@ -71,17 +71,6 @@ class InlineWorker:
         self._default_alias = "default" if "default" in options else next(iter(options))
         self._lease = options[self._default_alias].lease
         self._executors = {alias: JobExecutor(backend_options) for alias, backend_options in options.items()}
-
-    def process_job(self, job_id: int) -> OutcomeSaveResult | None:
-        """Claim and run a job, then save its outcome.
-
-        Return None if the job is not ready, or if the task found that this worker no longer owns the job.
-        """
-        claimed_job = self.claim(job_id)
-        if claimed_job is None:
-            return None
-        outcome = self.run(claimed_job)
-        return None if outcome is None else self.save_outcome(outcome)
 
     def claim(self, job_id: int, *, queues: list[str] | None = None) -> ClaimedJob | None:
         """Claim the given job, or return None if it is not ready.

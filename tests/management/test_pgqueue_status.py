@@ -22,7 +22,8 @@ from django_pgqueue.management.subcommands.status import build_report_sections, 
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from django_pgqueue.monitoring.overview import Overview
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.support.task_stats import get_histogram_bucket_index
 from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)

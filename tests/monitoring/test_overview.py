@@ -14,7 +14,8 @@ from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Severity
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.support.task_stats import get_histogram_bucket_index
 
 pytestmark = pytest.mark.django_db
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)

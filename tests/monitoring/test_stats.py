@@ -25,9 +25,9 @@ from django_pgqueue.monitoring.stats import (
     StatsCollector,
     StatsFlusher,
     StatsPruner,
-    get_histogram_bucket_index,
 )
 from django_pgqueue.tracebacks import FormattedException
+from tests.support.task_stats import get_histogram_bucket_index
 from tests.support.tools import claim_one, new_job
 from tests.worker.factories import make_lease_for_queue
 

@@ -10,8 +10,8 @@ from django_pgqueue.monitoring.stats import (
     BUCKET_COUNT,
     DURATION_BOUNDS,
     estimate_duration_quantile,
-    get_histogram_bucket_index,
 )
+from tests.support.task_stats import get_histogram_bucket_index
 
 
 def test_bucket_upper_bounds_are_inclusive() -> None:

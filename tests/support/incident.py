@@ -26,7 +26,8 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.support.task_stats import get_histogram_bucket_index
 
 ALIVE, DRAINING, DEAD = "web-1:4021:9f3c", "web-2:3977:51d0", "night-3:1180:c2ee"
 FULL = "night-2:1174:07ab"

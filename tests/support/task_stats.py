@@ -1,5 +1,6 @@
 """Create `JobStats` rows for the tests of the Tasks page and `pgqueue tasks`."""
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 from django.db.models.functions import Now, TruncMinute
 
 from django_pgqueue.models import JobStats
-from django_pgqueue.monitoring.stats import BUCKET_COUNT, get_histogram_bucket_index
+from django_pgqueue.monitoring.stats import BUCKET_COUNT, DURATION_BOUNDS
 
 SLOW, BUSY = "shop.tasks.render_invoice", "shop.tasks.resize_image"
 
@@ -35,3 +36,8 @@ def record_slow_deploy() -> None:
     record_attempts(SLOW, range(20, 118), seconds=0.2, count=300)
     record_attempts(SLOW, range(20), seconds=6, count=10)
     record_attempts(BUSY, range(118), seconds=2, count=90, done=81, retried=6, failed=3)
+
+
+def get_histogram_bucket_index(seconds: float) -> int:
+    """Return the zero-based index of the histogram bucket for a duration in seconds."""
+    return bisect_left(DURATION_BOUNDS, seconds)

@@ -8,6 +8,7 @@ import pytest
 from django.test import TestCase
 
 from django_pgqueue.constants import State, Verdict
+from django_pgqueue.jobs.outcomes import OutcomeSaveResult
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.testing.worker import InlineWorker
 from testproject import consumer
@@ -27,14 +28,16 @@ class InlineWorkerTests(TestCase):
     def setUp(self) -> None:
         self.worker = InlineWorker(using="default")
 
+    def process_job(self, job_id: int) -> OutcomeSaveResult:
+        return self.worker.save_outcome(self.worker.run(self.worker.claim(job_id)))
+
     def test_in_process_worker_can_run_a_single_job_by_id(self) -> None:
         for task in (tasks.order, tasks.order_async, tasks.atomic_order, tasks.fenced_order):
             job = int(task.enqueue(task.name).id)
-            result = self.worker.process_job(job)
-            assert result is not None
+            result = self.process_job(job)
             assert (result.verdict, result.state) == (Verdict.ACCEPTED, State.DONE)
             assert Job.objects.get(pk=job).worker_ids == [self.worker.id]
-            assert self.worker.process_job(job) is None  # it is not ready any more
+            assert self.worker.claim(job) is None  # it is not ready any more
         assert orders() == [
             "order",
             "order_async",
@@ -52,10 +55,10 @@ class InlineWorkerTests(TestCase):
         assert consumer.release(claimed_job.lease) == Verdict.ACCEPTED
         assert self.worker.run(claimed_job) is None
         assert (orders(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
-        assert self.worker.process_job(job) is not None
+        assert self.process_job(job).verdict == Verdict.ACCEPTED
         assert orders() == ["late"]
 
     def test_keyboard_interrupt_propagates(self) -> None:
         job = int(tasks.interrupt.enqueue().id)
         with pytest.raises(KeyboardInterrupt):
-            self.worker.process_job(job)
+            self.process_job(job)
