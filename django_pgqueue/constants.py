@@ -210,7 +210,5 @@ BURST = OptionRange(None, 1, 2**31 - 1)
 MAX_TASKS = OptionRange(None, 1, 2**31)
 MAX_IDLE = OptionRange(None, _MIN_DURATION, 365 * _DAY)
 HEALTH_THRESHOLD = OptionRange(None, _ZERO, 365 * _DAY)  # The age at which a health check reports a problem.
-FAILURE_THRESHOLD = OptionRange(None, 1, 2**31 - 1)  # Failures per hour with the same task and exception.
 STATUS_TIMEOUT = OptionRange(timedelta(seconds=5), _MIN_DURATION, _DAY)  # For status and health queries.
-WATCH_INTERVAL = OptionRange(timedelta(seconds=2), _MIN_DURATION, _DAY)
 MAX_MEMORY = OptionRange(None, 1, 2**31 - 1)  # MB

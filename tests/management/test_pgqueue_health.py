@@ -159,12 +159,6 @@ def test_documented_thresholds_match_defaults() -> None:
         "--timeout": "5",
         "--behind-after": "60",
         "--stuck-after": "300",
-        "--long-running-after": "3600",
-        "--stalled-limit-after": "600",
-        "--schedule-overdue-after": "60",
-        "--schedule-failed-after": "0",
-        "--snapshot-after": "600",
-        "--failures": "10",
     }
     for text in ("1 min (`--behind-after`)", "5 min (`--stuck-after`)", "10 min (`--snapshot-after`)"):
         assert text in MONITORING_PAGE

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 from datetime import datetime, timedelta
 from io import StringIO
-from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
 from django.utils import translation
 
 from django_pgqueue import operations
-from django_pgqueue.management.subcommands import status as status_module
 from django_pgqueue.management.subcommands.status import build_report_sections, render_report_sections
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
@@ -160,43 +156,7 @@ def test_report_names_privilege_needed_to_see_oldest_transaction() -> None:
     assert "session 42 shop psql, for 1 min 0 s, 7 transactions; other roles: unknown" in text
 
 
-@pytest.fixture
-def between_refreshes() -> Iterator[Callable[..., None]]:
-    """Yield a function that registers one callback per `--watch` interval. Ctrl-C follows the last callback."""
-    steps: list[Any] = []
-
-    class FakeEvent:
-        def wait(self, seconds: float) -> None:
-            if not steps:
-                raise KeyboardInterrupt
-            steps.pop(0)()
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(status_module, "Event", FakeEvent)
-        yield lambda *callbacks: steps.extend(callbacks)
-    assert not steps
-
-
-def test_watch_continues_through_database_outage(
-    between_refreshes: Callable[..., None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    between_refreshes(
-        lambda: monkeypatch.setitem(connections.settings["default"], "PORT", "1"), monkeypatch.undo
-    )
-    screens = run_status("--watch").split("no problems")
-    assert len(screens) == 4  # The last known status is repeated during the outage.
-    assert ["UNAVAILABLE  Database error: " in text for text in screens] == [False, True, False, False]
-
-
-@pytest.mark.parametrize(
-    ("args", "message"),
-    [
-        (["--watch", "--json"], "--json and --watch cannot be used together"),
-        (["--interval", "0"], "--interval must be a number of seconds"),
-        (["--failures", "0"], "--failures must be between 1"),
-    ],
-)
-def test_invalid_argument_is_usage_error(args: list[str], message: str) -> None:
-    with pytest.raises(CommandError, match=message) as excinfo:
-        run_status(*args)
+def test_invalid_argument_is_usage_error() -> None:
+    with pytest.raises(CommandError, match="--timeout must be a number of seconds") as excinfo:
+        call_command("pgqueue", "status", "--timeout", "0")
     assert excinfo.value.returncode == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from enum import IntEnum
 from typing import Any, NoReturn
 
@@ -11,7 +12,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import translation
 
 from ... import conf
-from ...constants import STATUS_TIMEOUT
+from ...constants import HEALTH_THRESHOLD, STATUS_TIMEOUT
 from ...log import escape_unprintable
 from ...monitoring.health import (
     LONG_RUNNING,
@@ -32,7 +33,7 @@ from ..base import (
     parse_queue_names,
     parse_seconds,
 )
-from ..thresholds import add_health_check_options, fetch_status_of_databases, parse_thresholds
+from ..status_query import add_status_query_options, fetch_status_of_databases
 
 QUEUE_PROBLEM_KINDS = {*QueueHealth.values, NO_WORKER, REJECTIONS, STALLED_LIMIT, LONG_RUNNING}
 
@@ -84,7 +85,23 @@ class Command(BasePgQueueCommand):
             action="store_true",
             help="Print warnings, but exit with status 0 for them.",
         )
-        add_health_check_options(parser)
+        add_status_query_options(parser)
+        defaults = conf.Thresholds()
+        group = parser.add_argument_group(
+            "thresholds", "These options override HEALTH_THRESHOLDS in the settings."
+        )
+        group.add_argument(
+            "--behind-after",
+            metavar="SECONDS",
+            help="Report a queue as behind when a job has been due for this long"
+            f" (default: {defaults.behind_after.total_seconds():g}).",
+        )
+        group.add_argument(
+            "--stuck-after",
+            metavar="SECONDS",
+            help="Report a queue as stuck when jobs are due but none has been claimed for this long"
+            f" (default: {defaults.stuck_after.total_seconds():g}).",
+        )
         # argparse exits with status 2, which monitoring would read as CRITICAL.
         parser.error = self._exit_with_usage_error  # type: ignore[method-assign]
 
@@ -108,7 +125,7 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     names = parse_queue_names("--queue-name", options["queue_name"])
     overviews = fetch_status_of_databases(
         names,
-        thresholds=parse_thresholds(options),
+        thresholds=_parse_thresholds(options),
         aliases=get_database_aliases(options["database"]),
         timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
     )
@@ -123,6 +140,16 @@ def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     return worst_code, "; ".join(
         f"[{alias}] {text}" for code, text, alias in results if code or not worst_code
     )
+
+
+def _parse_thresholds(options: dict[str, Any]) -> conf.Thresholds:
+    """Return the configured thresholds with the command's options applied, or raise a usage error."""
+    thresholds = conf.get_health_thresholds()
+    if (text := options["behind_after"]) is not None:
+        thresholds = replace(thresholds, behind_after=parse_seconds("--behind-after", text, HEALTH_THRESHOLD))
+    if (text := options["stuck_after"]) is not None:
+        thresholds = replace(thresholds, stuck_after=parse_seconds("--stuck-after", text, HEALTH_THRESHOLD))
+    return thresholds
 
 
 def _check_database_health(overview: Overview | str, names: list[str] | None) -> tuple[ExitCode, str]:

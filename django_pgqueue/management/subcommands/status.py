@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import datetime, timedelta
 from shutil import get_terminal_size
-from threading import Event
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -16,7 +15,7 @@ from django.core.management.color import Style, no_style
 from django.utils import translation
 from django.utils.formats import number_format
 
-from ...constants import STATUS_TIMEOUT, WATCH_INTERVAL
+from ...constants import STATUS_TIMEOUT
 from ...formatting import format_duration, format_timings
 from ...log import escape_unprintable
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, Severity
@@ -37,12 +36,9 @@ from ..base import (
     format_table,
     get_database_aliases,
     parse_seconds,
-    usage_error,
 )
-from ..thresholds import add_health_check_options, fetch_status_of_databases, parse_thresholds
+from ..status_query import add_status_query_options, fetch_status_of_databases
 
-# ANSI escape sequences. Overwriting the previous output avoids the flicker of clearing the screen.
-_CURSOR_HOME, _ERASE_LINE_END, _ERASE_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
 PIPED_OUTPUT_WIDTH = 160
 PIPED_LIST_WIDTH = 100
 
@@ -58,68 +54,28 @@ class Command(BasePgQueueCommand):
     """Print the monitoring overview as text or JSON."""
 
     help = "Shows current problems, queues, workers and the failures of the last hour."
-    examples = ("", "--watch --interval 5", "--json")
+    examples = ("", "--json")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options for the output format, automatic refresh and problem thresholds."""
-        add = parser.add_argument_group("output").add_argument
-        add("--json", action="store_true", help="Print the full status as a JSON object.")
-        add("--watch", action="store_true", help="Refresh the status until you press Ctrl-C.")
-        add(
-            "--interval",
-            default=WATCH_INTERVAL.default.total_seconds(),
-            metavar="SECONDS",
-            help="The time between refreshes with --watch (default: %(default)g).",
-        )
-        add_health_check_options(parser)
+        """Add the `--json`, `--database` and `--timeout` options."""
+        parser.add_argument("--json", action="store_true", help="Print a JSON object.")
+        add_status_query_options(parser)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
-        """Print the status once, or repeatedly if `--watch` is given."""
-        query_options: dict[str, Any] = {
-            "thresholds": parse_thresholds(options),
-            "aliases": get_database_aliases(options["database"]),
-            "timeout": parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
-        }
-        interval = parse_seconds("--interval", options["interval"], WATCH_INTERVAL)
-        if options["watch"]:
-            if options["json"]:
-                raise usage_error("--json and --watch cannot be used together.")
-            self._refresh_status_until_interrupted(query_options, interval)
-            return
-        overviews = fetch_status_of_databases(**query_options)
+        """Print the status of each database, and fail if a database is unavailable."""
+        overviews = fetch_status_of_databases(
+            aliases=get_database_aliases(options["database"]),
+            timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
+        )
         errors = {alias: error for alias, error in overviews.items() if isinstance(error, str)}
         if errors and len(overviews) == 1:
             raise CommandError(*errors.values(), returncode=1)
         self.stdout.write(
-            _format_overviews_as_json(overviews) if options["json"] else self._render_databases(overviews, {})
+            _format_overviews_as_json(overviews) if options["json"] else self._render_databases(overviews)
         )
         if errors:
             raise CommandError(f"These databases are unavailable: {', '.join(errors)}.", returncode=1)
-
-    def _refresh_status_until_interrupted(self, query_options: dict[str, Any], interval: timedelta) -> None:
-        """Redisplay the queue's status until interrupted. If a query fails, show the error and the last
-        status.
-        """
-        last_known: dict[str, Overview] = {}
-        try:
-            while True:
-                overviews = fetch_status_of_databases(**query_options)
-                last_known |= {alias: each for alias, each in overviews.items() if isinstance(each, Overview)}
-                self._redraw_terminal(self._render_databases(overviews, last_known))
-                Event().wait(interval.total_seconds())
-        except KeyboardInterrupt:
-            self.stdout.write("")
-
-    def _redraw_terminal(self, text: str) -> None:
-        if not self.stdout.isatty():
-            self.stdout.write(f"{text}\n")
-            return
-        lines = text.splitlines()[: get_terminal_size().lines - 1]
-        self.stdout.write(
-            _CURSOR_HOME + "".join(f"{line}{_ERASE_LINE_END}\n" for line in lines) + _ERASE_BELOW, ending=""
-        )
-        self.stdout.flush()
 
     def _render_status_report(self, overview: Overview) -> str:
         if not self.stdout.isatty():
@@ -130,19 +86,16 @@ class Command(BasePgQueueCommand):
             build_report_sections(overview), get_terminal_size().columns, self.style
         )
 
-    def _render_databases(self, overviews: dict[str, Overview | str], last_known: dict[str, Overview]) -> str:
-        """Render each database's report, or its error followed by its last known status."""
+    def _render_databases(self, overviews: dict[str, Overview | str]) -> str:
+        """Render each database's report, or its error."""
         reports = []
         for alias, overview in overviews.items():
             if isinstance(overview, Overview):
                 text = self._render_status_report(overview)
-            elif alias in last_known:
-                text = self._render_status_report(last_known[alias])
-                text = f"UNAVAILABLE  {overview}\nShowing the last known status.\n{text}"
             else:
-                text = f"UNAVAILABLE  {overview}\n\n"
+                text = f"UNAVAILABLE  {overview}"
             if len(overviews) > 1:
-                text = f"{self.style.MIGRATE_HEADING(f'DATABASE  {alias}')}\n{text.rstrip()}"
+                text = f"{self.style.MIGRATE_HEADING(f'DATABASE  {alias}')}\n{text}"
             reports.append(text)
         return "\n\n".join(reports)
 
