@@ -22,7 +22,6 @@ from contextlib import contextmanager
 from datetime import datetime, timedelta
 from difflib import get_close_matches
 from getpass import getuser
-from itertools import zip_longest
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -334,36 +333,6 @@ def format_served_queues(queues: Sequence[str] | None, excluded: Collection[str]
     """Describe the queues that a worker serves, such as "* except reports"."""
     names = ", ".join(queues or ["*"])
     return f"{names} except {', '.join(sorted(excluded))}" if excluded else names
-
-
-MAX_TABLE_WIDTH = 100
-
-
-def format_fitted_table(
-    rows: Sequence[Sequence[str]], *, flexible: Collection[str], shorten: bool = False
-) -> Iterator[str]:
-    """Like `format_table()`, but narrow the columns with the `flexible` headings to fit `MAX_TABLE_WIDTH`.
-
-    Long cells continue on the next line. With `shorten`, only their end is kept, so each row is one line.
-    """
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    columns = [index for index, heading in enumerate(rows[0]) if heading in flexible]
-    weights = dict.fromkeys(columns, 2) | {columns[-1]: 1}  # The last column gets twice as much room.
-    for _ in range(sum(widths) + 2 * (len(widths) - 1) - MAX_TABLE_WIDTH):
-        widest = max(columns, key=lambda index: widths[index] * weights[index])
-        widths[widest] = max(widths[widest] - 1, 5)
-
-    def fit(cell: str, width: int) -> list[str]:
-        if len(cell) <= width:
-            return [cell]
-        return [f"...{cell[3 - width :]}"] if shorten else wrap_text(cell, width)
-
-    return format_table([line for row in rows for line in zip_longest(*map(fit, row, widths), fillvalue="")])
-
-
-def wrap_text(text: str, width: int) -> list[str]:
-    """Split one line at spaces where possible. Unlike `textwrap`, this is fast for very long words."""
-    return [line.removesuffix(" ") for line in re.findall(rf".{{1,{width}}}(?: |$)|.{{{width}}}", text)]
 
 
 def get_system_user() -> str:

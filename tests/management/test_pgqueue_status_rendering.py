@@ -39,6 +39,20 @@ def test_wide_table_is_split_and_repeats_first_column() -> None:
     ]
 
 
+def test_names_are_not_broken_at_any_width() -> None:
+    name = "shop-worker-7d9f8b6c5d-x2x7k-1-0a1b2c3d"
+    section = StatusReportSection(
+        heading=f"INACTIVE QUEUES  {name}",
+        header=("QUEUE", "STATE", "SERVED BY"),
+        rows=[(name, "busy", f"{name} and 2 more")],
+    )
+    words = {name, "INACTIVE", "QUEUES", "QUEUE", "STATE", "SERVED", "BY", "busy", "and", "2", "more"}
+    for width in range(120, 20, -1):
+        text = render_report_sections([section], width)
+        assert set(text.split()) == words
+        assert width < 80 or max(map(len, text.splitlines())) <= width
+
+
 @pytest.mark.parametrize("width", [30, 80])
 def test_colours_do_not_change_the_layout(width: int) -> None:
     output = render_report_sections([TABLE], width, make_style("dark"))

@@ -87,14 +87,13 @@ def test_discovered_tasks_and_waiting_jobs_are_listed_without_statistics() -> No
     assert any(task.startswith("testproject.") for task in tasks)
 
 
-def test_command_names_slower_task_and_fits_100_columns() -> None:
+def test_command_names_slower_task_and_prints_full_paths() -> None:
     record_slow_deploy()
     record_attempts("very." * 30 + "long_name", [1], seconds=3000, count=1, done=10**7)
     record_attempts("", [1], seconds=1)
     lines = run_command("tasks").splitlines()
-    assert max(map(len, lines)) <= 100
     assert [line.split()[-1] for line in lines[:3]] == ["TASK", BUSY, SLOW]
-    assert lines[3].endswith("very.long_name")
+    assert lines[3].endswith("very." * 30 + "long_name")
     assert lines[4].endswith("(other tasks)")
     assert lines[-1] == f"Slower: 30x, from 0.2 s to 6.0 s: {SLOW}"
 

@@ -30,20 +30,18 @@ from ...operations.jobs import JOB_RUNNING
 from ...redaction import REDACTED, redact_secrets
 from .. import filters
 from ..base import (
-    MAX_TABLE_WIDTH,
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
     format_count,
     format_datetime,
-    format_fitted_table,
     format_json,
+    format_table,
     get_database_alias,
     get_system_user,
     is_valid_postgres_text,
     usage_error,
-    wrap_text,
 )
 
 if TYPE_CHECKING:
@@ -142,11 +140,7 @@ class Command(BasePgQueueCommand):
             examples=["--state failed", "--queue-name emails --json"],
         )
         filters.add_job_filter_options(action, ())
-        action.add_argument(
-            "--json",
-            action="store_true",
-            help="Print a JSON array of objects, without shortening names or times.",
-        )
+        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
         action.add_argument(
             "--payload",
             action="store_true",
@@ -224,7 +218,7 @@ class Command(BasePgQueueCommand):
                 " in a positional argument. This process cannot import the task or find the argument's name in its"
                 " signature."
             )
-            self.stderr.write("\n".join(wrap_text(warning, MAX_TABLE_WIDTH)))
+            self.stderr.write(warning)
         return jobs
 
     @translation.override(None)
@@ -324,13 +318,10 @@ class Command(BasePgQueueCommand):
             )
             values = [job["payload"], *([job["headers"]] if job["headers"] else [])] if payload else []
             payloads.append(values)
-        lines = format_fitted_table(rows, flexible=("QUEUE", "TASK"), shorten=True)
-        for line, values in zip(lines, payloads, strict=True):
+        for line, values in zip(format_table(rows), payloads, strict=True):
             self.stdout.write(line)
             for value in values:
-                self.stdout.write(
-                    "\n".join(f"  {part}" for part in wrap_text(json.dumps(value), MAX_TABLE_WIDTH - 2))
-                )
+                self.stdout.write(f"  {json.dumps(value)}")
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         self.stdout.write(format_json(_fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])))

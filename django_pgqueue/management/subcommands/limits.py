@@ -22,8 +22,8 @@ from ..base import (
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_fitted_table,
     format_json,
+    format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
@@ -131,7 +131,7 @@ class Command(BasePgQueueCommand):
                     escape_unprintable(limit.key),
                 )
             )
-        for line in format_fitted_table(rows, flexible=("RULE", "KEY")):
+        for line in format_table(rows):
             self.stdout.write(line)
 
 

@@ -23,8 +23,8 @@ from ..base import (
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_fitted_table,
     format_json,
+    format_table,
     get_database_alias,
     get_system_user,
     parse_integer,
@@ -121,7 +121,7 @@ class Command(BasePgQueueCommand):
             if status.is_paused:
                 state = f"{queue.health.label}: {escape_unprintable(queue.reason)}"
             rows.append((*counts, str(status.concurrency or ""), escape_unprintable(queue.name), state))
-        for line in format_fitted_table(rows, flexible=("QUEUE", "STATE")):
+        for line in format_table(rows):
             self.stdout.write(line)
 
     def _print_json(self, queues: list[QueueOverview]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -39,9 +40,6 @@ from ..base import (
 )
 from ..status_query import add_status_query_options, fetch_status_of_databases
 
-PIPED_OUTPUT_WIDTH = 160
-PIPED_LIST_WIDTH = 100
-
 MAX_ROWS = 20
 MAX_DETAIL_ROWS = 8  # For the worker and failure tables.
 _SEVERITY_ORDER = (
@@ -77,21 +75,13 @@ class Command(BasePgQueueCommand):
         if errors:
             raise CommandError(f"These databases are unavailable: {', '.join(errors)}.", returncode=1)
 
-    def _render_status_report(self, overview: Overview) -> str:
-        if not self.stdout.isatty():
-            return render_report_sections(
-                build_report_sections(overview), get_terminal_size((PIPED_OUTPUT_WIDTH, 0)).columns
-            )
-        return render_report_sections(
-            build_report_sections(overview), get_terminal_size().columns, self.style
-        )
-
     def _render_databases(self, overviews: dict[str, Overview | str]) -> str:
         """Render each database's report, or its error."""
+        style = self.style if self.stdout.isatty() else None
         reports = []
         for alias, overview in overviews.items():
             if isinstance(overview, Overview):
-                text = self._render_status_report(overview)
+                text = render_report_sections(build_report_sections(overview), get_output_width(), style)
             else:
                 text = f"UNAVAILABLE  {overview}"
             if len(overviews) > 1:
@@ -336,6 +326,11 @@ STYLE_ROLES = {
 }
 
 
+def get_output_width() -> int:
+    """Return COLUMNS, which `watch` sets, or the terminal's width. In a pipe, the width is unlimited."""
+    return get_terminal_size((sys.maxsize, 0)).columns
+
+
 def render_report_sections(
     sections: Iterable[StatusReportSection], width: int, style: Style | None = None
 ) -> str:
@@ -346,19 +341,26 @@ def render_report_sections(
     style = style or no_style()
     lines: list[str] = []
     for section in sections:
-        lines += [
-            "",
-            *map(style.MIGRATE_LABEL, textwrap.wrap(section.heading, width, subsequent_indent="  ")),
-        ]
+        lines += ["", *map(style.MIGRATE_LABEL, _wrap_line(section.heading, width, indent=2))]
         for rows in _split_table_to_fit_width(section, width):
-            indent = " " * sum(
-                max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1]
-            )
+            indent = sum(max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1])
             for line, role in zip(format_table(rows), _get_row_color_styles(section), strict=True):
                 # Wrap first, because escape sequences would count towards the width.
-                wrapped = textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
+                wrapped = _wrap_line(line, width, indent=indent)
                 lines += map(getattr(style, role), wrapped) if role else wrapped
     return "\n".join(lines[1:])
+
+
+def _wrap_line(line: str, width: int, *, indent: int) -> list[str]:
+    """Wrap the text after column `indent`. Break only at spaces, so that IDs and names can be copied."""
+    return textwrap.wrap(
+        line[indent:],
+        width if indent < width else sys.maxsize,
+        initial_indent=line[:indent],
+        subsequent_indent=" " * indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    ) or [line]
 
 
 def _get_row_color_styles(section: StatusReportSection) -> list[str | None]:
@@ -383,7 +385,8 @@ def _split_table_to_fit_width(section: StatusReportSection, width: int) -> Itera
     for number, column in enumerate(other_columns, 1):
         column_width = max(map(len, column))
         if number == len(other_columns):
-            column_width = min(column_width, MIN_LAST_COLUMN_WIDTH)
+            longest_word = max(len(word) for cell in column for word in cell.split(" "))
+            column_width = min(column_width, max(longest_word, MIN_LAST_COLUMN_WIDTH))
         if (
             len(columns) > 1
             and sum(max(map(len, cells)) + COLUMN_GAP for cells in columns) + column_width > width

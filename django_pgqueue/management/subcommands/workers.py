@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from shutil import get_terminal_size
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -23,7 +22,7 @@ from ..base import (
     get_database_alias,
     get_system_user,
 )
-from .status import PIPED_LIST_WIDTH, build_worker_section, render_report_sections
+from .status import build_worker_section, get_output_width, render_report_sections
 
 
 class Command(BasePgQueueCommand):
@@ -61,9 +60,7 @@ class Command(BasePgQueueCommand):
             self.stdout.write(format_json([asdict(worker) for worker in workers]))
         else:
             section = build_worker_section(workers, now, max_rows=len(workers))
-            self.stdout.write(
-                render_report_sections([section], get_terminal_size((PIPED_LIST_WIDTH, 0)).columns)
-            )
+            self.stdout.write(render_report_sections([section], get_output_width()))
 
     def _request_worker_shutdown(self, using: str, options: dict[str, Any]) -> None:
         enable_autocommit(using)
