@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from io import StringIO
 
@@ -17,7 +17,6 @@ from django_pgqueue import operations
 from django_pgqueue.management.subcommands.status import build_report_sections, render_report_sections
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
-from django_pgqueue.monitoring.overview import Overview
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
 from tests.support.task_stats import get_histogram_bucket_index
 from tests.support.tools import new_job, new_jobs
@@ -113,16 +112,15 @@ def test_empty_queue_reports_no_problems() -> None:
     assert get_cells(text, "WORKERS") == ["none"]
 
 
-def test_json_includes_every_overview_field(incident: None) -> None:
+def test_json_describes_problems_and_queues(incident: None) -> None:
     data = json.loads(run_status("--json"))
-    assert list(data) == [field.name for field in fields(Overview)]
     assert datetime.fromisoformat(data["at"]).tzinfo is not None
     queues = {queue["name"]: queue for queue in data["queues"]}
     assert queues["reports"]["health"] == "unserved"
-    assert 41 * 60 <= queues["reports"]["status"]["oldest_due_age"] < 42 * 60
-    assert queues["receipts"]["hour"]["failure_rate"] == 0.7
-    assert queues["letters"]["status"]["is_paused"] is True
-    assert data["thresholds"]["behind_after"] == 60
+    assert 41 * 60 <= queues["reports"]["oldest_due_age"] < 42 * 60
+    assert queues["receipts"]["failure_rate"] == 0.7
+    assert queues["letters"]["is_paused"] is True
+    assert queues["receipts"]["done_per_minute"] == 6
     assert data["problems"][0]["severity"] == "critical"
 
 

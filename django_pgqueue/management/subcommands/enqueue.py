@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandParser
@@ -20,6 +19,7 @@ from ..base import (
     get_system_user,
     usage_error,
 )
+from ..json_output import select_attributes
 
 MESSAGES = {
     "enqueued": "Enqueued job {}.",
@@ -66,9 +66,12 @@ class Command(BasePgQueueCommand):
                 result = enqueue_task(options["task"], task_args, kwargs, by=by, using=using)
             except CannotEnqueue as error:
                 raise usage_error(escape_unprintable(str(error))) from None
-        self.stdout.write(
-            format_json(asdict(result)) if options["json"] else MESSAGES[result.outcome].format(result.job_id)
-        )
+        if options["json"]:
+            self.stdout.write(
+                format_json(select_attributes(result, ["job_id", "task", "database", "outcome"]))
+            )
+        else:
+            self.stdout.write(MESSAGES[result.outcome].format(result.job_id))
 
 
 def _parse_option(option: str, text: str | None, expected: type[Any]) -> Any:

@@ -43,6 +43,7 @@ from ..base import (
     is_valid_postgres_text,
     usage_error,
 )
+from ..json_output import select_attributes
 
 if TYPE_CHECKING:
     from ...models.querysets import JobQuerySet
@@ -398,6 +399,7 @@ def _format_related_job(job: RelatedJob) -> str:
 
 def format_history_json(history: JobHistory) -> str:
     """Return a job's history as a JSON object. Times that were not recorded are null."""
+    entry_keys = ["at", "title", "detail", "worker", "traceback", "log"]
     return json.dumps(
         {
             "id": history.job_id,
@@ -411,9 +413,7 @@ def format_history_json(history: JobHistory) -> str:
             "at": history.at,
             "summary": [str(sentence) for sentence in history.summary],
             "attempts": [_serialize_attempt(attempt) for attempt in history.attempts],
-            "timeline": [
-                {name: getattr(entry, name) for name in HistoryEntry.__slots__} for entry in history.entries
-            ],
+            "timeline": [select_attributes(entry, entry_keys) for entry in history.entries],
             "has_more": sorted([*history.has_more, *(["child_jobs"] if history.has_more_children else [])]),
         },
         indent=2,
@@ -430,7 +430,8 @@ def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iter
 
 
 def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:
-    return {name: getattr(attempt, name) for name in Attempt.__slots__ if name != "rejections"} | {
+    keys = ["generation", "worker", "outcome", "waited_since", "claimed_at", "ended_at"]
+    return select_attributes(attempt, keys) | {
         "rejections": [
             {"created_at": rejection.created_at, "action": rejection.action, "verdict": rejection.verdict}
             for rejection in attempt.rejections

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -31,10 +30,12 @@ from ..base import (
     usage_error,
 )
 from ..filters import parse_duration
+from ..json_output import select_attributes
 
 DEFAULT_LIST_LIMIT = 50
 # The number of limit keys to search for a "Did you mean" suggestion.
 MAX_COMPARED_KEYS = 1_000
+JSON_KEYS = ("key", "concurrency", "rate", "burst", "active", "blocked", "next_token_in")
 
 
 class Command(BasePgQueueCommand):
@@ -115,7 +116,7 @@ class Command(BasePgQueueCommand):
         keys = options["keys"] or _get_limit_keys_to_list(max_keys, using)
         statuses = operations.limit_status(keys, using=using)
         if options["json"]:
-            self.stdout.write(format_json([asdict(limit) for limit in statuses]))
+            self.stdout.write(format_json([select_attributes(limit, JSON_KEYS) for limit in statuses]))
         else:
             self._print_table(statuses)
 

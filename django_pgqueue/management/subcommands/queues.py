@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -32,6 +31,7 @@ from ..base import (
     usage_error,
 )
 from ..filters import parse_time
+from ..json_output import serialize_queue
 
 NO_LIMIT = "none"
 
@@ -125,16 +125,7 @@ class Command(BasePgQueueCommand):
             self.stdout.write(line)
 
     def _print_json(self, queues: list[QueueOverview]) -> None:
-        rows = [
-            {
-                **asdict(queue.status),
-                "is_paused": queue.status.is_paused,
-                "health": queue.health,
-                "reason": queue.reason,
-            }
-            for queue in queues
-        ]
-        self.stdout.write(format_json(rows))
+        self.stdout.write(format_json([serialize_queue(queue) for queue in queues]))
 
 
 def _add_force_option(action: CommandParser) -> None:

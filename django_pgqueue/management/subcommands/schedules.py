@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
 from datetime import datetime
 from typing import Any
 
@@ -31,6 +30,7 @@ from ..base import (
     is_valid_postgres_text,
     usage_error,
 )
+from ..json_output import select_attributes
 
 LINE_WIDTH = 100
 OCCURRENCES_PER_LINE = 3
@@ -47,6 +47,7 @@ JSON_FIELDS = (
     "error",
     "last_job_id",
 )
+RUN_JSON_FIELDS = ("scheduled_for", "result", "duration", "is_manual", "job_id", "has_job")
 
 
 class Command(BasePgQueueCommand):
@@ -154,7 +155,7 @@ class Command(BasePgQueueCommand):
     def _print_runs(self, status: ScheduleStatus, using: str, as_json: bool) -> None:
         runs = operations.schedule_runs(status.schedule.name, using=using)
         if as_json:
-            self.stdout.write(format_json([asdict(run) for run in runs]))
+            self.stdout.write(format_json([select_attributes(run, RUN_JSON_FIELDS) for run in runs]))
             return
         rows = [
             (
@@ -172,7 +173,7 @@ class Command(BasePgQueueCommand):
     def _print_json(self, statuses: Sequence[ScheduleStatus]) -> None:
         rows = [
             {
-                **{name: getattr(status.schedule, name) for name in JSON_FIELDS},
+                **select_attributes(status.schedule, JSON_FIELDS),
                 "description": status.description,
                 "problem": status.problem,
                 "is_from_code": status.is_from_code,

@@ -6,7 +6,7 @@ import sys
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from shutil import get_terminal_size
 from typing import Any
@@ -38,6 +38,7 @@ from ..base import (
     get_database_aliases,
     parse_seconds,
 )
+from ..json_output import select_attributes, serialize_queue, serialize_worker
 from ..status_query import add_status_query_options, fetch_status_of_databases
 
 MAX_ROWS = 20
@@ -93,21 +94,22 @@ class Command(BasePgQueueCommand):
 def _format_overviews_as_json(overviews: dict[str, Overview | str]) -> str:
     """Return a single database's overview, or an object with each database's overview or error."""
     by_alias = {
-        alias: {"error": overview} if isinstance(overview, str) else _convert_dataclasses_to_dicts(overview)
+        alias: {"error": overview} if isinstance(overview, str) else _serialize_overview(overview)
         for alias, overview in overviews.items()
     }
     return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
 
 
-def _convert_dataclasses_to_dicts(value: Any) -> Any:
-    """Recursively convert dataclasses to dictionaries of their fields and properties."""
-    if isinstance(value, tuple):
-        return [_convert_dataclasses_to_dicts(item) for item in value]
-    if not is_dataclass(value):
-        return value
-    names = [field.name for field in fields(value)]
-    names += [name for name, item in vars(type(value)).items() if isinstance(item, property)]
-    return {name: _convert_dataclasses_to_dicts(getattr(value, name)) for name in names}
+def _serialize_overview(overview: Overview) -> dict[str, Any]:
+    problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
+    failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
+    return {
+        "at": overview.at,
+        "problems": [select_attributes(problem, problem_keys) for problem in overview.problems],
+        "queues": [serialize_queue(queue) for queue in overview.queues],
+        "workers": [serialize_worker(worker) for worker in overview.workers],
+        "failures": [select_attributes(group, failure_keys) for group in overview.failures],
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

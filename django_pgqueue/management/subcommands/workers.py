@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -22,6 +21,7 @@ from ..base import (
     get_database_alias,
     get_system_user,
 )
+from ..json_output import serialize_worker
 from .status import build_worker_section, get_output_width, render_report_sections
 
 
@@ -57,7 +57,7 @@ class Command(BasePgQueueCommand):
             workers = operations.worker_status(using=using)
             now = fetch_database_time(using)
         if options["json"]:
-            self.stdout.write(format_json([asdict(worker) for worker in workers]))
+            self.stdout.write(format_json([serialize_worker(worker) for worker in workers]))
         else:
             section = build_worker_section(workers, now, max_rows=len(workers))
             self.stdout.write(render_report_sections([section], get_output_width()))
