@@ -167,13 +167,13 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
         note=describe_claimed_jobs(started, prefetched) if prefetched else note,
         url=admin_url("job_changelist", state="running"),
     )
-    failed = sum(queue.failed for queue in data.queues)
+    failed = sum(queue.status.failed for queue in data.queues)
     yield SummaryCard(
         label=_("Failed"),
         value=format_total("failed"),
         note=_("no further retries") if failed else "",
         url=admin_url("job_changelist", state="failed"),
-        severity="warning" if any(queue.failed and queue.hour.failed for queue in data.queues) else "",
+        severity="warning" if any(queue.status.failed and queue.hour.failed for queue in data.queues) else "",
     )
     yield _build_longest_wait_card(data)
 

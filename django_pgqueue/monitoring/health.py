@@ -153,8 +153,7 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
 class QueueOverview:
     """A queue's job counts, recent statistics, workers and health. `reason` explains `health`.
 
-    `failed` counts the jobs that are in the failed state. `longest_running` and `oldest_blocked` are None if
-    the queue has no such job.
+    `longest_running` and `oldest_blocked` are None if the queue has no such job.
     """
 
     status: QueueStatus
@@ -163,7 +162,6 @@ class QueueOverview:
     served_by: tuple[str, ...]
     health: QueueHealth
     reason: str
-    failed: int = 0
     longest_running: JobWithAge | None = None
     oldest_blocked: JobWithAge | None = None
 

@@ -21,7 +21,7 @@ from ..models import Rejection
 from . import health, stalls
 from .counts import give_up_on_slow_count
 from .health import OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
-from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
+from .stalls import JobWithAge, ScheduleHealth
 from .stats import RecentQueueStats, fetch_recent_stats
 from .status import (
     MAX_GROUPED_FAILURES,
@@ -51,7 +51,6 @@ class Overview:
         more_queues: Whether queues were omitted because there are more than 500.
         longest_running: The job whose current attempt has run for the longest time, if any.
         oldest_blocked: The job that has waited longest for a limit or for prerequisites, if any.
-        stalled_limits: Up to 20 concurrency limits that long-running jobs occupy while other jobs wait.
         schedules: The schedules that are due, have an error or whose latest finished job failed.
         rejected_completions: The last hour's rejected completions, among the newest 2,000 rejections.
         more_rejections: Whether the last hour may have further rejections.
@@ -60,7 +59,6 @@ class Overview:
         more_failures: Whether `failures` covers only the newest of the hour's failures.
         reruns: Up to five jobs that were reclaimed in the last hour after a worker lost its lease.
         snapshot: The database's oldest snapshot, which holds back VACUUM.
-        thresholds: The thresholds used to detect problems.
         problems: The problems found, critical problems first.
     """
 
@@ -69,7 +67,6 @@ class Overview:
     more_queues: bool
     longest_running: JobWithAge | None
     oldest_blocked: JobWithAge | None
-    stalled_limits: tuple[StalledConcurrencyLimit, ...]
     schedules: tuple[ScheduleHealth, ...]
     rejected_completions: int
     more_rejections: bool
@@ -78,7 +75,6 @@ class Overview:
     more_failures: bool
     reruns: tuple[ReclaimedJob, ...]
     snapshot: OldestDatabaseSnapshot
-    thresholds: Thresholds
     problems: tuple[Problem, ...]
 
 
@@ -155,7 +151,6 @@ def overview(
         more_queues=more_queues,
         longest_running=_get_oldest_job(queue.longest_running for queue in queues),
         oldest_blocked=_get_oldest_job(queue.oldest_blocked for queue in queues),
-        stalled_limits=tuple(stalled_limits),
         schedules=tuple(schedules),
         rejected_completions=rejections["completions"],
         more_rejections=rejections["all"] == MAX_SCANNED_ROWS,
@@ -164,7 +159,6 @@ def overview(
         more_failures=any(group.is_partial for group in failures),
         reruns=tuple(_fetch_recently_reclaimed_jobs(using)),
         snapshot=snapshot,
-        thresholds=thresholds,
         problems=health.sort_problems_by_severity(problems),
     )
 
@@ -202,7 +196,6 @@ def fetch_queue_overviews(
             served_by=tuple(worker.id for worker in workers if worker.serves(name)),
             health=queue_health,
             reason=reason,
-            failed=status.failed,
         )
     return queues
 
@@ -211,7 +204,7 @@ def is_queue_in_use(queue: QueueOverview) -> bool:
     """Return whether a queue is in TASKS, or has settings, jobs or statistics. If not, its name may be a typo."""
     has_settings = queue.status.paused_at or queue.status.concurrency
     has_statistics = queue.hour != RecentQueueStats(period=HOUR)
-    return bool(queue.status.is_known or has_settings or queue.failed or has_statistics)
+    return bool(queue.status.is_known or has_settings or queue.status.failed or has_statistics)
 
 
 def _fetch_queue_statuses_by_name(

@@ -238,7 +238,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
         status, recent_stats = queue.status, queue.five_minutes
         for state in ("ready", "running", "scheduled", "blocked"):
             jobs.add_metric((queue.name, state), getattr(status, state))
-        failed.add_metric((queue.name,), queue.failed)
+        failed.add_metric((queue.name,), status.failed)
         age.add_metric((queue.name,), (status.oldest_due_age or timedelta(0)).total_seconds())
         expired.add_metric((queue.name,), status.expired)
         health.add_metric((queue.name, str(queue.health)), 1)

@@ -202,9 +202,9 @@ def test_failed_job_count_includes_each_currently_failed_job_once() -> None:
     jobs = [add_job(state="failed") for _ in range(2)]
     for job in jobs * 2:
         Failure.objects.create(job=job, generation=1, kind="error", created_at=Now() - 120 * MINUTE)
-    assert get_queue_overview("q").failed == 2
+    assert get_queue_overview("q").status.failed == 2
     operations.retry(jobs[0].pk)
-    assert get_queue_overview("q").failed == 1
+    assert get_queue_overview("q").status.failed == 1
 
 
 def test_count_of_rejected_completions_excludes_rejected_lease_renewals() -> None:

@@ -189,7 +189,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
 def _is_queue_inactive(queue: QueueOverview) -> bool:
     """Return whether a queue has no unfinished or failed jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
-    has_jobs = status.running or status.scheduled or status.blocked or queue.failed or status.capped_counts
+    has_jobs = status.running or status.scheduled or status.blocked or status.failed or status.capped_counts
     return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
