@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from contextlib import redirect_stdout
+from dataclasses import asdict
 from datetime import timedelta
 from io import StringIO
 from typing import Any
@@ -16,8 +17,10 @@ from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
 
+from django_pgqueue.conf import Thresholds
 from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
+from django_pgqueue.monitoring.health import PROBLEM_TITLES
 from tests.project.docs.blocks import ROOT
 from tests.support.tools import new_job, session
 
@@ -160,5 +163,13 @@ def test_documented_thresholds_match_defaults() -> None:
         "--behind-after": "60",
         "--stuck-after": "300",
     }
-    for text in ("1 min (`--behind-after`)", "5 min (`--stuck-after`)", "10 min (`--snapshot-after`)"):
-        assert text in MONITORING_PAGE
+    reference = (ROOT / "docs/reference/health.md").read_text()
+    units: dict[str, Any] = {
+        "s": timedelta(seconds=1),
+        "min": timedelta(minutes=1),
+        "h": timedelta(hours=1),
+        "times": 1,
+    }
+    documented = re.findall(r"(\d+) (\w+) \(`(\w+)`\)", reference)
+    assert {name: int(number) * units[unit] for number, unit, name in documented} == asdict(Thresholds())
+    assert set(re.findall(r"^\| `(\w+)` \|", reference, re.MULTILINE)) == set(PROBLEM_TITLES)
