@@ -346,17 +346,9 @@ def _suggest_fixes(difference: SideEffectDifference, failure: str) -> list[str]:
     if failure:
         hints.append(_FAILING_RETRY_HINT)
     elif not difference.is_external:
-        hints.append(_MISSING_WRITE_HINT if _is_side_effect_missing(difference) else _DUPLICATE_WRITE_HINT)
+        hints.append(_MISSING_WRITE_HINT if difference.is_write_missing else _DUPLICATE_WRITE_HINT)
     if difference.value:
         hints.append(_MISSING_EXTERNAL_HINT if difference.is_smaller else _DUPLICATE_EXTERNAL_HINT)
     elif difference.emails:
         hints.append(_MISSING_EXTERNAL_HINT if difference.has_fewer_emails else _DUPLICATE_EMAIL_HINT)
     return hints
-
-
-def _is_side_effect_missing(difference: SideEffectDifference) -> bool:
-    if not difference.rows:
-        return difference.is_smaller
-    has_missing = any(word in difference.rows for word in (", missing:", ", not deleted:"))
-    has_extra = any(word in difference.rows for word in (", unexpected:", " instead of "))
-    return has_missing and not has_extra

@@ -40,6 +40,7 @@ class SideEffectDifference:
         has_fewer_emails: Whether fewer emails were sent than expected.
         value: A description of the differing `observe` value, or an empty string.
         is_smaller: Whether the observed value is shorter or less than expected.
+        is_write_missing: Whether a write seems to have been lost, rather than repeated.
         is_external: Whether the emails or the observed value differ although the rows match.
     """
 
@@ -48,6 +49,7 @@ class SideEffectDifference:
     has_fewer_emails: bool
     value: str
     is_smaller: bool
+    is_write_missing: bool
     is_external: bool
 
     def __bool__(self) -> bool:
@@ -111,12 +113,17 @@ class SideEffectTracker:
         value = ""
         if actual.value != expected.value:
             value = f"`observe` returned {truncate(repr(actual.value))} instead of {truncate(repr(expected.value))}"
+        is_smaller = bool(value) and _is_smaller_than_expected(actual.value, expected.value)
+        is_write_missing = is_smaller
+        if rows and self._tables is not None:
+            is_write_missing = not self._tables.has_unexpected_rows(actual.rows, expected.rows)
         return SideEffectDifference(
             rows=rows,
             emails=emails,
             has_fewer_emails=len(actual.emails) < len(expected.emails),
             value=value,
-            is_smaller=bool(value) and _is_smaller_than_expected(actual.value, expected.value),
+            is_smaller=is_smaller,
+            is_write_missing=is_write_missing,
             is_external=bool(emails or value) and self._tables is not None and not rows,
         )
 
@@ -281,6 +288,14 @@ class TableChangeTracker:
                 )
             lines += table_lines
         return "\n".join(lines)
+
+    def has_unexpected_rows(self, actual: TableChanges, expected: TableChanges) -> bool:
+        """Return whether a run of a job wrote a row that the expected run did not write, or wrote differently."""
+        return any(
+            self._omit_nondeterministic_columns(table, change).new
+            - self._omit_nondeterministic_columns(table, expected.get(table)).new
+            for table, change in actual.items()
+        )
 
     def _omit_nondeterministic_columns(self, table: str, change: TableRowChanges | None) -> TableRowChanges:
         """Return a table's changed rows without the columns that vary between runs, such as timestamps."""
