@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from .jobs.enqueue import EnqueuedJob, EnqueueRequest
     from .jobs.results import WorkflowResults
     from .operations.base import OperationResult
-    from .policies.workflows import WorkflowStage
+    from .policies.workflows import StageRequest
     from .tasks.workflows import Workflow
 
 T = TypeVar("T")
@@ -354,8 +354,8 @@ class PgQueueBackend(BaseTaskBackend):
             encoded["payload"].setdefault("sensitive", [])
         return encoded
 
-    def _build_workflow_stages(self, workflow: Workflow) -> list[WorkflowStage]:
-        from .policies.workflows import WorkflowStage
+    def _build_workflow_stages(self, workflow: Workflow) -> list[StageRequest]:
+        from .policies.workflows import StageRequest
 
         backends: dict[Task, PgQueueBackend] = {}
         stages = []
@@ -366,7 +366,7 @@ class PgQueueBackend(BaseTaskBackend):
                     backends[step.task] = self._get_compatible_backend(step.task, "in a workflow with")
                 arguments = normalize_task_arguments(step.task, step.args, step.kwargs)
                 requests.append(backends[step.task].build_request(step.task, *arguments))
-            stages.append(WorkflowStage(requests, stage.allow_failure))
+            stages.append(StageRequest(requests, stage.allow_failure))
         return stages
 
     def _get_compatible_backend(self, task: Task, relation: str) -> PgQueueBackend:
@@ -403,7 +403,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         return bulk_enqueue_requests(requests, notify=self.conf.listen, using=using)
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage], using: str) -> Sequence[int]:
+    def _insert_workflow(self, stages: Sequence[StageRequest], using: str) -> Sequence[int]:
         from .policies.workflows import enqueue_workflow
 
         return enqueue_workflow(stages, notify=self.conf.listen, using=using)

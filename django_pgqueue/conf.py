@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from . import constants
-from .constants import MAX_QUEUE_NAME, FencingMode
+from .constants import ALL_QUEUES, MAX_QUEUE_NAME, FencingMode
 from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
@@ -38,7 +38,6 @@ _RETENTION_OPTIONS = {
     "keep_failed": constants.KEEP_FAILED,
     "keep_cancelled": constants.KEEP_CANCELLED,
 }
-ALL_QUEUES = "*"
 RetentionOption = timedelta | None | Mapping[str, timedelta | None]
 
 

@@ -41,7 +41,7 @@ class ChartPeriod:
     refresh_interval: timedelta
 
 
-PERIODS = {
+CHART_PERIODS = {
     "hour": ChartPeriod(
         label=gettext_lazy("Last hour"),
         throughput_unit=gettext_lazy("attempts per minute"),
@@ -115,7 +115,7 @@ class Chart:
 ValuesByColumn = Mapping[int, Sequence[float]]
 
 
-class TimeAxis:
+class PeriodAxis:
     """A chart's horizontal axis, which divides the period ending at `until` into equal columns."""
 
     def __init__(self, period: ChartPeriod, until: datetime) -> None:
@@ -160,7 +160,7 @@ class TimeAxis:
 
 def build_charts(points: Sequence[TimeSeriesPoint], period: ChartPeriod, *, until: datetime) -> list[Chart]:
     """Return the throughput chart and the wait time chart for the period that ends at `until`."""
-    axis = TimeAxis(period, until)
+    axis = PeriodAxis(period, until)
     points_by_column = axis.map_columns_to_stats(points)
     return [_build_throughput_chart(points_by_column, axis), _build_wait_chart(points_by_column, axis)]
 
@@ -169,7 +169,7 @@ def build_task_charts(
     totals: Mapping[float, TaskTotals], period: ChartPeriod, *, until: datetime
 ) -> list[Chart]:
     """Return one task's duration chart and throughput chart, given its totals by POSIX time."""
-    axis = TimeAxis(period, until)
+    axis = PeriodAxis(period, until)
     points = {
         index: totals[at] for index, start in enumerate(axis.starts) if (at := start.timestamp()) in totals
     }
@@ -191,7 +191,7 @@ def build_task_charts(
     return [durations, _build_throughput_chart(points, axis)]
 
 
-def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint | TaskTotals], axis: TimeAxis) -> Chart:
+def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint | TaskTotals], axis: PeriodAxis) -> Chart:
     series = [
         ChartSeries(name="done", label=_("done")),
         ChartSeries(name="retried", label=_("retried")),
@@ -220,7 +220,7 @@ def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint | TaskTotals], 
     )
 
 
-def _build_wait_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> Chart:
+def _build_wait_chart(points: Mapping[int, TimeSeriesPoint], axis: PeriodAxis) -> Chart:
     series = [ChartSeries(name="longest", label=_("longest")), ChartSeries(name="mean", label=_("mean"))]
     values = {
         index: (point.wait_max, point.wait_seconds / point.claimed)
@@ -232,7 +232,13 @@ def _build_wait_chart(points: Mapping[int, TimeSeriesPoint], axis: TimeAxis) -> 
 
 
 def _build_duration_chart(
-    series: Sequence[ChartSeries], values: ValuesByColumn, axis: TimeAxis, *, name: str, title: str, unit: str
+    series: Sequence[ChartSeries],
+    values: ValuesByColumn,
+    axis: PeriodAxis,
+    *,
+    name: str,
+    title: str,
+    unit: str,
 ) -> Chart:
     longest = max((max(seconds) for seconds in values.values()), default=3.0)
     unit_seconds, tick_label = _choose_time_unit(longest)

@@ -36,7 +36,7 @@ from ..monitoring.status import (
 from ..monitoring.tasks import summarize_tasks
 from . import display
 from .base import ReadOnlyAdmin
-from .charts import PERIODS, build_charts
+from .charts import CHART_PERIODS, build_charts
 from .databases import add_database_to_url, get_page_database, select_page_database
 from .display import admin_url
 from .tasks import build_top_tasks_context
@@ -95,7 +95,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     can_view = {model: display.current_user_can_view(model) for model in DISPLAYED_MODELS}
     if not any(can_view.values()):
         return {}
-    period = PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
+    period = CHART_PERIODS.get(request.GET.get("period", ""), CHART_PERIODS["hour"])
     using = get_queue_database(select_page_database(request))
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
@@ -111,7 +111,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         "can_view": can_view,
         "can_view_all": all(can_view.values()),
         "period": period,
-        "periods": PERIODS,
+        "periods": CHART_PERIODS,
         "runworker_command": format_command("runworker", using),
         "figures": [
             *(_build_job_summary_cards(data) if can_view["job"] else ()),

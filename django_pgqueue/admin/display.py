@@ -94,10 +94,12 @@ def truncate(text: str, limit: int) -> str:
 
 def render_time_element(at: datetime, text: str) -> str:
     """Render `text` in a `<time>` element whose tooltip shows the exact timestamp."""
-    return format_html('<time datetime="{}" title="{}">{}</time>', at.isoformat(), format_timestamp(at), text)
+    return format_html(
+        '<time datetime="{}" title="{}">{}</time>', at.isoformat(), _format_precise_timestamp(at), text
+    )
 
 
-def format_timestamp(at: datetime) -> str:
+def _format_precise_timestamp(at: datetime) -> str:
     """Format a datetime in the current time zone, such as "2026-12-24 00:08:56.123 CET"."""
     if timezone.is_naive(at):  # without USE_TZ
         at = at.replace(tzinfo=timezone.get_default_timezone())
@@ -315,7 +317,7 @@ def _get_object_url(reference: ModelObjectReference) -> str:
     return admin_url(f"{reference.model_name}_change", reference.key)
 
 
-def format_json(value: Any) -> str:
+def format_readable_json(value: Any) -> str:
     """Serialize `value` as indented JSON for display."""
     return json.dumps(value, indent=2, ensure_ascii=False)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from inspect import Parameter, Signature, getdoc
+from inspect import Signature, getdoc
 from typing import Any
 
 from django import forms
@@ -27,11 +27,10 @@ from ..operations.enqueue import (
     parse_json_arguments,
 )
 from ..redaction import REDACTED
-from ..tasks.arguments import get_task_signature
+from ..tasks.arguments import POSITIONAL_KINDS, get_task_signature
 from .databases import add_database_to_url, get_page_database
 
 _TEXTAREA_ATTRS = {"dir": "ltr", "spellcheck": "false", "autocomplete": "off"}
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class EnqueueForm(forms.Form):
@@ -113,7 +112,7 @@ def _format_signature(task: Task, redact: Callable[[Any], Any]) -> str:
     """Format the task's name and parameters, without the context and with secret defaults redacted."""
     signature = get_task_signature(task.func, task.takes_context)
     parameters = list((signature or get_signature(task.func)).parameters.values())
-    if signature is None and task.takes_context and parameters and parameters[0].kind in _POSITIONAL:
+    if signature is None and task.takes_context and parameters and parameters[0].kind in POSITIONAL_KINDS:
         del parameters[0]
     for index, item in enumerate(parameters):
         if item.default is not item.empty:

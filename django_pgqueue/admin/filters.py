@@ -20,7 +20,7 @@ from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..jobs.claim import READY_QUEUES
 from ..models import Worker
-from ..monitoring.counts import AWAITS_PREREQUISITES, IS_BLOCKED_BY_LIMIT
+from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.status import get_configured_queue_names
 
 BEFORE_PARAM = "before"
@@ -200,10 +200,10 @@ class StateFilter(ChoiceFilter):
         if self.value() == self.expired:
             return queryset.expired()  # type: ignore[attr-defined, no-any-return]
         if self.value() == State.BLOCKED:
-            return queryset.filter(IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
+            return queryset.filter(IS_BLOCKED_BY_LIMIT | IS_BLOCKED_BY_PREREQUISITES)
         if self.value() == self.unfinished:
             unblocked = Q(state=State.READY) | Q(state=State.SCHEDULED) | Q(state=State.RUNNING)
-            return queryset.filter(unblocked | IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
+            return queryset.filter(unblocked | IS_BLOCKED_BY_LIMIT | IS_BLOCKED_BY_PREREQUISITES)
         return super().queryset(request, queryset)
 
 

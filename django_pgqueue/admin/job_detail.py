@@ -30,7 +30,7 @@ from ..monitoring.arguments import JobValueReader
 from ..monitoring.explain import JobHistory, get_dependents, get_job_history
 from ..monitoring.history import (
     MAX_HISTORY_ROWS,
-    Attempt,
+    AttemptRecord,
     AttemptStatus,
     fetch_job_with_history_fields,
     format_timestamp,
@@ -163,7 +163,11 @@ def get_job_json_for_download(job_id: int, column: str, *, redact: Callable[[Any
     """
     job = Job.objects.using(get_queue_database()).filter(pk=job_id)
     task, text = job.values_list("task", Cast(_select_json(column), TextField())).first() or ("", None)
-    return None if text is None else _format_redacted_json(text, task, column, redact, display.format_json)
+    return (
+        None
+        if text is None
+        else _format_redacted_json(text, task, column, redact, display.format_readable_json)
+    )
 
 
 def _build_json_size_and_text_annotations() -> dict[str, Any]:
@@ -186,7 +190,7 @@ def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any
         return JobJsonSection(
             title=title, text="", note=_("Too large to show: %(size)s bytes.") % {"size": size}, url=url
         )
-    formatter = _format_payload if column == "payload" else display.format_json
+    formatter = _format_payload if column == "payload" else display.format_readable_json
     text = _format_redacted_json(getattr(job, f"{column}_text"), job.task, column, redact, formatter)
     note = "" if text else pgettext("document", "None")
     if len(text) > MAX_DISPLAY_CHARS:
@@ -201,15 +205,15 @@ def _format_payload(payload: Any) -> str:
     """Format a job's arguments for display, one per line, followed by any options stored with them."""
     match payload:
         case {"args": list(args), "kwargs": dict(kwargs), **options}:
-            lines = [display.format_json(value) for value in args]
-            lines += [f"{name}={display.format_json(value)}" for name, value in kwargs.items()]
+            lines = [display.format_readable_json(value) for value in args]
+            lines += [f"{name}={display.format_readable_json(value)}" for name, value in kwargs.items()]
             lines += [
                 f"# {name}: {format_value(value)}"
                 for name, value in options.items()
                 if not _is_internal_option(name, value)
             ]
             return "\n".join(lines)
-    return display.format_json(payload)
+    return display.format_readable_json(payload)
 
 
 def _is_internal_option(name: object, value: Any) -> bool:
@@ -355,7 +359,7 @@ class TimelineChart:
         return any(lane.marks for lane in self.lanes)
 
 
-class TimeAxis:
+class TimelineAxis:
     """Maps timestamps to horizontal chart positions from 0 to 100 percent.
 
     The scale is linear unless an attempt would be too narrow to see, in which case attempts are widened.
@@ -405,7 +409,7 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     waited = [(start, end) for start, end in waits if start and end and start <= end]
     spans = [span for attempt in attempts if (span := _get_attempt_start_and_end(attempt, history))]
     rejections = [rejection.created_at for attempt in attempts for rejection in attempt.rejections]
-    axis = TimeAxis([*rejections, *(at for span in (*spans, *waited) for at in span)], spans)
+    axis = TimelineAxis([*rejections, *(at for span in (*spans, *waited) for at in span)], spans)
     if not attempts or axis.is_empty:
         return None
     lanes = [
@@ -427,7 +431,7 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     )
 
 
-def _get_attempt_start_and_end(attempt: Attempt, history: JobHistory) -> TimeSpan | None:
+def _get_attempt_start_and_end(attempt: AttemptRecord, history: JobHistory) -> TimeSpan | None:
     """Return the attempt's start and end times. If only one is known, it is used for both."""
     end = history.at if attempt.outcome == AttemptStatus.RUNNING else attempt.ended_at
     times = [at for at in (attempt.claimed_at, end) if at]
@@ -435,7 +439,7 @@ def _get_attempt_start_and_end(attempt: Attempt, history: JobHistory) -> TimeSpa
 
 
 def _build_timeline_row_for_attempt(
-    attempt: Attempt, history: JobHistory, axis: TimeAxis, position: int
+    attempt: AttemptRecord, history: JobHistory, axis: TimelineAxis, position: int
 ) -> TimelineChartRow:
     span, until = _get_attempt_start_and_end(attempt, history), attempt.last_rejected_at
     bars = [axis.build_bar(attempt.outcome.value, *span)] if span else []
@@ -449,7 +453,7 @@ def _build_timeline_row_for_attempt(
     )
 
 
-def _format_timeline_row_label(attempt: Attempt, span: TimeSpan | None) -> str:
+def _format_timeline_row_label(attempt: AttemptRecord, span: TimeSpan | None) -> str:
     params = {"generation": attempt.generation, "outcome": attempt.outcome.label}
     if span is None or attempt.claimed_at is None or span[0] == span[1]:
         return _("Generation %(generation)s: %(outcome)s") % params

@@ -26,7 +26,7 @@ from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_duration, format_timings
 from ..models import Queue
-from ..models.querysets import IS_PAUSED
+from ..models.querysets import HAS_ACTIVE_PAUSE
 from ..monitoring.health import QueueHealth, QueueOverview
 from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
 from ..monitoring.status import QueueStatus, format_job_count
@@ -37,7 +37,9 @@ from .changelist import BoundedChangeList
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
 # An annotation for Job querysets.
-JOB_QUEUE_IS_PAUSED = Exists(Queue.objects.filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)))
+JOB_QUEUE_IS_PAUSED = Exists(
+    Queue.objects.filter(HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
+)
 BADGE_VARIANTS = {
     QueueHealth.IDLE: "ready",
     QueueHealth.BUSY: "done",

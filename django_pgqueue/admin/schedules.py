@@ -313,8 +313,8 @@ class ScheduleAdmin(StatusPageAdmin):
     @admin.display(description=gettext_lazy("arguments"))
     def redacted_arguments(self, schedule: Any) -> str:
         """Show the schedule's arguments with secrets hidden by `redact()`."""
-        stored = display.format_json(_mark_sensitive_arguments(schedule.task, schedule.arguments))
-        text = display.format_json(JobValueReader(self.redact).read(stored, task=schedule.task))
+        stored = display.format_readable_json(_mark_sensitive_arguments(schedule.task, schedule.arguments))
+        text = display.format_readable_json(JobValueReader(self.redact).read(stored, task=schedule.task))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
@@ -487,7 +487,7 @@ class ScheduleAdmin(StatusPageAdmin):
         arguments = _mark_sensitive_arguments(schedule.task, schedule.arguments)
         if isinstance(arguments, dict) and "sensitive" in arguments:
             return True
-        text = display.format_json(arguments)
+        text = display.format_readable_json(arguments)
         # read_unredacted() is no baseline, because it hides positional arguments that don't fit the signature.
         stored = name_positional_arguments(schedule.task, parse_json_for_display(text))
         return bool(JobValueReader(self.redact).read(text, task=schedule.task) != stored)

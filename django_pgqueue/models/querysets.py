@@ -63,7 +63,7 @@ class FromEpochMicroseconds(Func):
 
 
 # Matches the Queue rows that are currently paused, according to the database clock.
-IS_PAUSED = Q(paused_at__isnull=False) & (Q(resume_at__isnull=True) | Q(resume_at__gt=Now()))
+HAS_ACTIVE_PAUSE = Q(paused_at__isnull=False) & (Q(resume_at__isnull=True) | Q(resume_at__gt=Now()))
 
 # The sentence that says why operators cannot retry a job, or NULL if they can.
 RETRY_REFUSAL = Func(

@@ -35,7 +35,7 @@ MAX_COUNT_AFTER_TIMEOUT = 10_001
 
 # Each condition matches a partial index. No index covers all blocked jobs.
 IS_BLOCKED_BY_LIMIT = Q(state=State.BLOCKED, awaits_prerequisites__isnull=True, limit_key__isnull=False)
-AWAITS_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
+IS_BLOCKED_BY_PREREQUISITES = Q(state=State.BLOCKED, awaits_prerequisites__isnull=False)
 OCCUPIES_LIMIT = Q(state__in=(State.READY, State.RUNNING), limit_key__isnull=False)
 # The jobs in each state, with the order of their index. In another order, a query with a limit may sort a backlog or
 # scan the whole table. Done jobs come last: they have only the primary key, so their count is the slowest.
@@ -46,7 +46,7 @@ STATE_INDEXES: list[tuple[str, Q, Sequence[Any]]] = [
     ("ready", Q(state=State.READY), ["queue", Negated("priority"), "pk"]),
     ("scheduled", Q(state=State.SCHEDULED), ["run_after", "pk"]),
     ("blocked", IS_BLOCKED_BY_LIMIT, ["limit_key", Negated("priority"), "pk"]),
-    ("blocked", AWAITS_PREREQUISITES, ["pk"]),
+    ("blocked", IS_BLOCKED_BY_PREREQUISITES, ["pk"]),
     ("done", Q(state=State.DONE), ["pk"]),
 ]
 # The same for the counts of `QueueStatus`.
@@ -165,7 +165,9 @@ def count_jobs_by_queue(
 def count_backlog_by_task(*, using: str) -> dict[str, Counter[str]]:
     """Return the number of "ready" and of "blocked" jobs by task."""
     # No index contains the task, so a single pass over the table is faster than a union.
-    jobs = Job.objects.using(using).filter(Q(state=State.READY) | IS_BLOCKED_BY_LIMIT | AWAITS_PREREQUISITES)
+    jobs = Job.objects.using(using).filter(
+        Q(state=State.READY) | IS_BLOCKED_BY_LIMIT | IS_BLOCKED_BY_PREREQUISITES
+    )
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for task, state, count in jobs.order_by().values_list("task", "state").annotate(count=Count("*")):
         counts[task][state] = min(count, MAX_COUNT + 1)

@@ -29,12 +29,12 @@ from ..constants import (
 )
 from ..formatting import format_duration
 from ..models import Job, Prerequisite, Queue
-from ..models.querysets import IS_PAUSED, SHOWN_STATE
+from ..models.querysets import HAS_ACTIVE_PAUSE, SHOWN_STATE
 from ..policies.workflows import find_failed_prerequisites
 from .counts import OCCUPIES_LIMIT, CappedCount, count_rows
 from .history import (
     MAX_SHOWN_RELATED_JOBS,
-    Attempt,
+    AttemptRecord,
     AttemptStatus,
     HistoryEntry,
     JobHistoryMessage,
@@ -101,7 +101,7 @@ class JobHistory:
     retry_refusal: JobHistoryMessage | None
     attempt_summary: tuple[JobHistoryMessage, ...]
     last_failure: HistoryEntry | None
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[AttemptRecord, ...]
     entries: tuple[HistoryEntry, ...]
     prerequisites: PrerequisiteOrDependentList | None
     external_id: str | None
@@ -397,7 +397,7 @@ def _describe_jobs_occupying_limit(jobs: QuerySet[Any], now: datetime) -> Iterat
 
 
 def _describe_queue_pauses(job: Any, using: str) -> Iterator[JobHistoryMessage]:
-    rows = Queue.objects.using(using).filter(IS_PAUSED, Q(name=job.queue) | Q(name=ALL_QUEUES))
+    rows = Queue.objects.using(using).filter(HAS_ACTIVE_PAUSE, Q(name=job.queue) | Q(name=ALL_QUEUES))
     for queue in rows.order_by("-name")[:2]:
         name: JobHistoryMessageValue = ModelObjectReference(model_name="queue", key=queue.name)
         if queue.name == ALL_QUEUES:
@@ -416,7 +416,7 @@ def _build_history_message(template: str, **parts: JobHistoryMessageValue) -> Jo
 
 
 def explain_repeated_claims(
-    records: JobHistoryRecords, attempts: Sequence[Attempt]
+    records: JobHistoryRecords, attempts: Sequence[AttemptRecord]
 ) -> tuple[JobHistoryMessage, ...]:
     """Return sentences that explain why a job was claimed more than once, if it was.
 
@@ -460,7 +460,7 @@ def explain_repeated_claims(
 
 
 def explain_why_job_was_requeued(
-    records: JobHistoryRecords, attempts: Sequence[Attempt]
+    records: JobHistoryRecords, attempts: Sequence[AttemptRecord]
 ) -> tuple[JobHistoryMessage, ...]:
     """Explain why a job is waiting again: how its last attempt ended, and who changed the job since.
 
@@ -492,7 +492,7 @@ def _get_repeated_claims_template(all_started: bool, claims: int, earlier_count:
     return _("Ran {count} times: {why}.") if all_started else _("Claimed {count} times: {why}.")
 
 
-def _has_task_code_started(records: JobHistoryRecords, attempt: Attempt) -> bool:
+def _has_task_code_started(records: JobHistoryRecords, attempt: AttemptRecord) -> bool:
     """Return whether the job's history proves that the task function was called in this attempt.
 
     A recorded failure does not prove it, because an attempt can fail earlier, for example while importing the
@@ -506,12 +506,12 @@ def _has_task_code_started(records: JobHistoryRecords, attempt: Attempt) -> bool
     )
 
 
-def _format_attempt_outcome_counts(records: JobHistoryRecords, attempts: Sequence[Attempt]) -> str:
+def _format_attempt_outcome_counts(records: JobHistoryRecords, attempts: Sequence[AttemptRecord]) -> str:
     reasons = Counter(_get_attempt_outcome_label(records, attempt) for attempt in attempts)
     return ", ".join(f"{count} × {reason}" for reason, count in reasons.most_common())
 
 
-def _get_attempt_outcome_label(records: JobHistoryRecords, attempt: Attempt) -> str:
+def _get_attempt_outcome_label(records: JobHistoryRecords, attempt: AttemptRecord) -> str:
     failure = get_attempt_failure(records, attempt.generation)
     if failure is not None and failure.kind in FailureKind.values:
         return str(FailureKind(failure.kind).label)
@@ -519,7 +519,7 @@ def _get_attempt_outcome_label(records: JobHistoryRecords, attempt: Attempt) -> 
     return str(attempt.outcome.label if event is None else EventKind(event.kind).label)
 
 
-def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[JobHistoryMessage]:
+def _explain_attempt(records: JobHistoryRecords, attempt: AttemptRecord) -> Iterator[JobHistoryMessage]:
     """Yield phrases that describe one attempt to run the job.
 
     The phrases cover how the attempt ended, a write that was rejected after its worker lost the job (if any),
@@ -531,7 +531,7 @@ def _explain_attempt(records: JobHistoryRecords, attempt: Attempt) -> Iterator[J
     yield from _describe_changes_between_claims(records, attempt.generation)
 
 
-def _describe_attempt_outcome(records: JobHistoryRecords, attempt: Attempt) -> JobHistoryMessage:
+def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord) -> JobHistoryMessage:
     generation = str(attempt.generation)
     failure, event = (
         get_attempt_failure(records, attempt.generation),
@@ -627,7 +627,7 @@ def _get_event_template_values(event: Any) -> dict[str, str | datetime]:
     }
 
 
-def _get_most_relevant_rejected_write(attempt: Attempt) -> RejectedWriteRecord | None:
+def _get_most_relevant_rejected_write(attempt: AttemptRecord) -> RejectedWriteRecord | None:
     """Choose which of an attempt's rejected database writes to mention in the job's summary.
 
     Prefer the write that tried to mark the job as done or failed. Otherwise, return the first rejected write,
@@ -639,7 +639,7 @@ def _get_most_relevant_rejected_write(attempt: Attempt) -> RejectedWriteRecord |
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
 
-def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -> JobHistoryMessage:
+def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: AttemptRecord) -> JobHistoryMessage:
     templates: dict[str, str] = {
         JobWriteKind.COMPLETE: _("its completion by {worker} was rejected {later}"),
         JobWriteKind.FAIL: _("its failure report by {worker} was rejected {later}"),
@@ -656,7 +656,7 @@ def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: Attempt) -
 
 
 def _summarize_rejected_writes(
-    rejections: Sequence[tuple[RejectedWriteRecord, Attempt]],
+    rejections: Sequence[tuple[RejectedWriteRecord, AttemptRecord]],
 ) -> JobHistoryMessage:
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
     action = (

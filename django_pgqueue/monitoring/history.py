@@ -44,13 +44,13 @@ from ..constants import (
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
-from ..models.querysets import IS_PAUSED, RETRY_REFUSAL, SHOWN_STATE
+from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE
 
 # The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
 MAX_SHOWN_RELATED_JOBS = 20
-MAX_MESSAGE_CHARS = 2_000
-MAX_TRACEBACK_CHARS = 8_000
+MAX_HISTORY_MESSAGE_CHARS = 2_000
+MAX_HISTORY_TRACEBACK_CHARS = 8_000
 # Omit the payload, headers and result, which can be large and are not needed for the history.
 _COLUMNS = (
     *(
@@ -133,7 +133,7 @@ class RejectedWriteRecord:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Attempt:
+class AttemptRecord:
     """One attempt to run a job, from the worker's claim to the outcome.
 
     `waited_since` is when the job started waiting for this claim. `ended_at` is when the worker stopped
@@ -250,7 +250,9 @@ _CHILD_IDS = f"""to_jsonb(ARRAY(
 
 def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
     """Fetch a job with the annotations that its history needs. Return None if the job does not exist."""
-    pauses = Queue.objects.using(using).filter(IS_PAUSED, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
+    pauses = Queue.objects.using(using).filter(
+        HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)
+    )
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
     return rows.annotate(
         **extra_annotations,
@@ -264,7 +266,9 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
             **{name: F(f"headers__{name}") for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
         ),
         child_ids=RawSQL(_CHILD_IDS, [job_id], output_field=JSONField()),
-        retry_refusal=Case(When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_MESSAGE_CHARS))),
+        retry_refusal=Case(
+            When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_HISTORY_MESSAGE_CHARS))
+        ),
     ).first()
 
 
@@ -274,8 +278,8 @@ def _fetch_failures(job_id: int, using: str) -> list[Any]:
     )
     return list(
         rows.defer("message", "traceback").annotate(
-            message_start=Left("message", MAX_MESSAGE_CHARS),
-            traceback_end=Right("traceback", MAX_TRACEBACK_CHARS),
+            message_start=Left("message", MAX_HISTORY_MESSAGE_CHARS),
+            traceback_end=Right("traceback", MAX_HISTORY_TRACEBACK_CHARS),
         )
     )
 
@@ -305,7 +309,9 @@ def _fetch_events(job_id: int, using: str) -> list[Any]:
         .order_by("-pk")
     )
     return list(
-        rows.defer("note").annotate(note_start=Left("note", MAX_MESSAGE_CHARS))[: MAX_HISTORY_ROWS + 1]
+        rows.defer("note").annotate(note_start=Left("note", MAX_HISTORY_MESSAGE_CHARS))[
+            : MAX_HISTORY_ROWS + 1
+        ]
     )
 
 
@@ -317,7 +323,7 @@ def _enqueued_at_subquery(job_id: int) -> QuerySet[Any, Any]:
     return Job.objects.filter(pk=job_id).values("enqueued_at")
 
 
-def build_attempts(records: JobHistoryRecords) -> tuple[Attempt, ...]:
+def build_attempts(records: JobHistoryRecords) -> tuple[AttemptRecord, ...]:
     """Reconstruct the job's most recent attempts from its records, oldest first."""
     claims = records.job.generation
     # worker_ids can have more items than the job has claims. The last item always belongs to the latest
@@ -374,9 +380,9 @@ def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> date
     return since
 
 
-def _build_attempt(records: JobHistoryRecords, generation: int, worker: str | None) -> Attempt:
+def _build_attempt(records: JobHistoryRecords, generation: int, worker: str | None) -> AttemptRecord:
     outcome, ended_at = _get_attempt_outcome(records, generation)
-    return Attempt(
+    return AttemptRecord(
         generation=generation,
         worker=worker or "",
         outcome=outcome,
@@ -459,7 +465,7 @@ def _get_attempt_outcome(
 
 
 def build_history_entries(
-    records: JobHistoryRecords, attempts: Sequence[Attempt]
+    records: JobHistoryRecords, attempts: Sequence[AttemptRecord]
 ) -> tuple[HistoryEntry, ...]:
     """Merge the job's claims, failures, rejected writes and events into a timeline, oldest first.
 
@@ -511,7 +517,7 @@ def _build_enqueue_entry(job: Any) -> HistoryEntry:
     )
 
 
-def _build_claim_entry(attempt: Attempt) -> HistoryEntry:
+def _build_claim_entry(attempt: AttemptRecord) -> HistoryEntry:
     title = _("Claimed as generation %(generation)s") % {"generation": attempt.generation}
     return HistoryEntry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
 

@@ -20,7 +20,7 @@ from ..db.sql import OWN_STATEMENT
 from ..models import Rejection
 from . import health, stalls
 from .counts import give_up_on_slow_count
-from .health import OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
+from .health import HOUR, OldestDatabaseSnapshot, Problem, QueueOverview, ReclaimedJob, classify_queue_health
 from .stalls import JobWithAge, ScheduleHealth
 from .stats import RecentQueueStats, fetch_recent_stats
 from .status import (
@@ -36,7 +36,6 @@ from .status import (
     is_any_job_owned_by_dead_worker,
 )
 
-HOUR = timedelta(hours=1)
 FIVE_MINUTES = timedelta(minutes=5)
 MAX_RERUNS = 5
 

@@ -36,7 +36,7 @@ MAX_DEPENDENCIES = 1_000_000
 
 
 def enqueue_workflow(
-    stages: Sequence[WorkflowStage], *, notify: bool = True, using: str | None = None
+    stages: Sequence[StageRequest], *, notify: bool = True, using: str | None = None
 ) -> list[int]:
     """Insert a workflow's jobs and dependencies atomically, and return the job IDs in request order.
 
@@ -63,8 +63,8 @@ def enqueue_workflow(
     return ids
 
 
-class WorkflowStage(NamedTuple):
-    """One stage of a workflow: jobs that can run in parallel once the previous stage has succeeded.
+class StageRequest(NamedTuple):
+    """The jobs to insert for one `WorkflowStage`. They can run in parallel once the previous stage has succeeded.
 
     With `allow_failure`, the previous stage's jobs only have to finish, not succeed.
     """
@@ -86,7 +86,7 @@ class StageDependencies(NamedTuple):
     has_results: bool
 
 
-def iter_stage_dependencies(stages: Sequence[WorkflowStage]) -> Iterator[StageDependencies]:
+def iter_stage_dependencies(stages: Sequence[StageRequest]) -> Iterator[StageDependencies]:
     """Yield the dependencies of each non-empty workflow stage."""
     before, has_gap, allow_failure = range(0), False, False
     for stage in stages:
@@ -99,7 +99,7 @@ def iter_stage_dependencies(stages: Sequence[WorkflowStage]) -> Iterator[StageDe
         before, has_gap, allow_failure = indexes, False, False
 
 
-def validate_stages(stages: Sequence[WorkflowStage]) -> None:
+def validate_stages(stages: Sequence[StageRequest]) -> None:
     """Raise `InvalidTask` if a workflow cannot be enqueued.
 
     A workflow may have at most MAX_DEPENDENCIES dependencies. No step may have a unique key, because an
@@ -164,7 +164,7 @@ INSERT_PREREQUISITES = """
 """
 
 
-def _insert_prerequisites(stages: Sequence[WorkflowStage], ids: Sequence[int], using: str) -> None:
+def _insert_prerequisites(stages: Sequence[StageRequest], ids: Sequence[int], using: str) -> None:
     """Make each job depend on all jobs of the previous non-empty stage."""
     rows: list[tuple[int, int, int, bool | None]] = []
     for dependencies in iter_stage_dependencies(stages):

@@ -16,7 +16,7 @@ from ..compat import InvalidTask, Task, get_signature
 from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
 from ..serialization import normalize_arguments, sanitize_text
 
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 def allows_extended_types(task: Task) -> bool:
@@ -71,7 +71,7 @@ def get_task_signature(func: Callable[..., Any], takes_context: bool = False) ->
         parameters = tuple(get_signature(func, follow_wrapped=False).parameters.values())
     except (TypeError, ValueError):
         return None
-    if takes_context and parameters and parameters[0].kind in _POSITIONAL:
+    if takes_context and parameters and parameters[0].kind in POSITIONAL_KINDS:
         parameters = parameters[1:]
     if [item.kind for item in parameters] == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]:
         return None
@@ -202,7 +202,7 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
         if names <= values.keys():
             break
         check_arguments_match_signature(func, task.takes_context, len(args), tuple(kwargs))
-        positional = [item.name for item in parameters if item.kind in _POSITIONAL]
+        positional = [item.name for item in parameters if item.kind in POSITIONAL_KINDS]
         if any(outer != inner for outer, inner in zip(outer_positional, positional, strict=False)):
             raise TypeError("a decorator has different positional parameters")
         outer_positional = positional or outer_positional

@@ -13,10 +13,8 @@ from typing import Any
 
 from ..compat import Task
 from ..redaction import is_secret
-from .arguments import check_arguments_match_signature, get_task_signature
+from .arguments import POSITIONAL_KINDS, check_arguments_match_signature, get_task_signature
 from .registry import find_task_or_none
-
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 def name_positional_arguments(
@@ -50,7 +48,9 @@ def has_secret_parameter(task: Task | None) -> bool:
     """Return whether an unnamed positional argument may have been meant for a parameter such as `password`."""
     parameters = get_parameters(task).values()
     has_varargs = any(item.kind == Parameter.VAR_POSITIONAL for item in parameters)
-    return any(is_secret(item.name) and (item.kind in _POSITIONAL or not has_varargs) for item in parameters)
+    return any(
+        is_secret(item.name) and (item.kind in POSITIONAL_KINDS or not has_varargs) for item in parameters
+    )
 
 
 def get_parameters(task: Task | None) -> Mapping[str, Parameter]:
@@ -71,7 +71,7 @@ def _get_positional_names(
         except TypeError:
             break
         if signature := get_task_signature(func, takes_context):
-            own = tuple(name for name, item in signature.parameters.items() if item.kind in _POSITIONAL)
+            own = tuple(name for name, item in signature.parameters.items() if item.kind in POSITIONAL_KINDS)
             if own[: len(names)] != names:  # The decorator changes the arguments.
                 break
             names = own[:arg_count]

@@ -15,9 +15,8 @@ from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
 from ..serialization import load_json_lenient
-from .arguments import get_placeholder_names
+from .arguments import POSITIONAL_KINDS, get_placeholder_names
 
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
 
@@ -109,7 +108,7 @@ def _find_parameter(func: Callable[..., Any], takes_context: bool, name: str) ->
             f" parameters ({', '.join(available) or 'it has none'}). The name of a *args or **kwargs parameter"
             " hides all the arguments that it collects."
         )
-    positional = [item.name for item in own.values() if item.kind in _POSITIONAL]
+    positional = [item.name for item in own.values() if item.kind in POSITIONAL_KINDS]
     kind = available[name].kind
     if name in positional:
         position = positional.index(name)
@@ -126,5 +125,5 @@ def _find_parameter(func: Callable[..., Any], takes_context: bool, name: str) ->
 
 def _get_parameters(func: Callable[..., Any], takes_context: bool) -> dict[str, Parameter]:
     parameters = list(get_signature(func, follow_wrapped=False).parameters.values())
-    has_context = takes_context and parameters and parameters[0].kind in _POSITIONAL
+    has_context = takes_context and parameters and parameters[0].kind in POSITIONAL_KINDS
     return {item.name: item for item in (parameters[1:] if has_context else parameters)}

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ..jobs.bulk import BulkInsertResult
     from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
     from ..jobs.results import WorkflowResults
-    from ..policies.workflows import WorkflowStage
+    from ..policies.workflows import StageRequest
     from ..tasks.workflows import Workflow
 
 
@@ -138,7 +138,7 @@ class ImmediateBackend(PgQueueBackend):
             array("q", [job.job_id for job in jobs]), bytearray(job.existing for job in jobs)
         )
 
-    def _insert_workflow(self, stages: Sequence[WorkflowStage], using: str) -> Sequence[int]:
+    def _insert_workflow(self, stages: Sequence[StageRequest], using: str) -> Sequence[int]:
         from ..policies.workflows import (
             iter_stage_dependencies,  # imports models
             validate_stages,  # imports models

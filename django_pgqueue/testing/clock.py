@@ -250,7 +250,7 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
     return at
 
 
-def validate_queue_name(name: Any) -> None:
+def check_queue_is_configured(name: Any) -> None:
     """Raise ValueError if no backend accepts the queue name, which usually indicates a typo."""
     backend_queues = [get_backend_queues(alias) for alias in backend_aliases()]
     if name is not None and all(backend_queues) and name not in set().union(*backend_queues):

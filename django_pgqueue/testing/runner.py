@@ -25,11 +25,11 @@ from ..tracebacks import format_exception_as_text
 from .clock import (
     DueJob,
     DueJobSelector,
+    check_queue_is_configured,
     get_pending_on_commit_callbacks_warning,
     get_queue_pauses,
     time_until,
     time_until_queue_resumes,
-    validate_queue_name,
 )
 from .worker import InlineWorker, exclude_from_query_count
 
@@ -78,7 +78,7 @@ def run_jobs(
         assert len(attempts.done) == 1
     """
     _ensure_no_event_loop()
-    validate_queue_name(queue)
+    check_queue_is_configured(queue)
     using = get_queue_database(using)
     deadline = seconds_since_boot() + timeout.total_seconds()  # freezegun stops time.monotonic().
     worker = InlineWorker(using=using)

@@ -8,7 +8,7 @@ from django.db.models.functions import Now
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.admin.charts import PERIODS, build_charts
+from django_pgqueue.admin.charts import CHART_PERIODS, build_charts
 from django_pgqueue.models import JobStats
 from django_pgqueue.monitoring.stats import TimeSeriesPoint
 from tests.admin.helpers import get_page_text
@@ -55,7 +55,7 @@ def test_charts_combine_all_queues_for_selected_period(superuser_client: Client,
 
 def test_bars_are_stacked_and_scaled_to_axis() -> None:
     points = [make_point(60, done=999), make_point(59, done=5), make_point(0, done=10, failed=8)]
-    chart, _ = build_charts(points, PERIODS["hour"], until=NOON)
+    chart, _ = build_charts(points, CHART_PERIODS["hour"], until=NOON)
     assert chart.y_ticks == [(100, "0"), (75, "5"), (50, "10"), (25, "15"), (0, "20")]
     assert [(bar.series.name, int(bar.x), bar.y, bar.height) for bar in chart.bars] == [
         ("done", 0, 75, 25),
@@ -68,20 +68,20 @@ def test_bars_are_stacked_and_scaled_to_axis() -> None:
     "seconds, top_label", [(0, "1 ms"), (0.035, "40 ms"), (7, "8 s"), (1000, "20 min"), (9000, "3 h")]
 )
 def test_wait_time_axis_is_rounded_up_to_a_readable_duration(seconds: float, top_label: str) -> None:
-    _, chart = build_charts([make_point(1, claimed=1, wait_max=seconds)], PERIODS["hour"], until=NOON)
+    _, chart = build_charts([make_point(1, claimed=1, wait_max=seconds)], CHART_PERIODS["hour"], until=NOON)
     assert chart.y_ticks[-1] == (0, top_label)
 
 
 def test_wait_line_has_gap_where_no_job_was_claimed() -> None:
     points = [make_point(age, claimed=int(age != 2)) for age in (4, 3, 2, 1)]
-    _, chart = build_charts(points, PERIODS["hour"], until=NOON)
+    _, chart = build_charts(points, CHART_PERIODS["hour"], until=NOON)
     assert [re.findall("[ML]", path) for _, path in chart.lines] == [["M", "L", "M"]] * 2
 
 
 def test_repeated_hour_keeps_separate_columns_when_daylight_saving_time_ends() -> None:
     with timezone.override("Europe/Berlin"):
         chart, _ = build_charts(
-            [make_point(720, done=1), make_point(660, done=2)], PERIODS["day"], until=NOON
+            [make_point(720, done=1), make_point(660, done=2)], CHART_PERIODS["day"], until=NOON
         )
     assert [f"{row.since:%H:%M %Z}" for row in chart.table_rows] == ["02:00 CET", "02:00 CEST"]
 

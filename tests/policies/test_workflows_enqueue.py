@@ -9,7 +9,7 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.jobs.enqueue import EnqueueRequest
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.policies.workflows import (
-    WorkflowStage,
+    StageRequest,
     enqueue_workflow,
     iter_stage_dependencies,
     validate_stages,
@@ -24,8 +24,8 @@ REQUEST = EnqueueRequest(
 def build(name: str) -> None: ...
 
 
-def make_stages(*sizes: int) -> list[WorkflowStage]:
-    return [WorkflowStage([REQUEST] * size) for size in sizes]
+def make_stages(*sizes: int) -> list[StageRequest]:
+    return [StageRequest([REQUEST] * size) for size in sizes]
 
 
 def test_workflow_dependencies_skip_over_empty_groups() -> None:

@@ -9,7 +9,7 @@ Celery's tracer calls a task's methods in this order:
 `FencedTask` opens the job's `complete()` transaction at the end of step 1, and commits it at the start of step 3. A
 worker that has lost the job therefore stops before it publishes anything or reaches the result backend.
 
-An `Attempt` belongs to the thread that runs its job.
+An `CeleryAttempt` belongs to the thread that runs its job.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class AbortTrace(BaseException):
     """Carries its cause out of the tracer, which would record any Exception as the task's failure."""
 
 
-class Attempt:
+class CeleryAttempt:
     """One attempt of a Celery job, and its completion transaction."""
 
     def __init__(self, context: JobContext, celery_task: Any) -> None:
@@ -481,7 +481,7 @@ class FencedTask(TaskBase):
         super().on_failure(exc, *args, **kwargs)
 
 
-def _get_own_attempt(celery_task: Any) -> Attempt | None:
+def _get_own_attempt(celery_task: Any) -> CeleryAttempt | None:
     """Return the current attempt if it is running this task, rather than a task that has called this one eagerly."""
     attempt = CURRENT_ATTEMPT.get()
     is_own = attempt is not None and attempt.celery_task is celery_task and not celery_task.request.is_eager

@@ -13,9 +13,9 @@ from ...db.routing import get_queue_database
 
 if TYPE_CHECKING:
     from ...jobs.context import JobContext
-    from .attempt import Attempt
+    from .attempt import CeleryAttempt
 
-CURRENT_ATTEMPT: ContextVar[Attempt | None] = ContextVar("django_pgqueue_celery_attempt", default=None)
+CURRENT_ATTEMPT: ContextVar[CeleryAttempt | None] = ContextVar("django_pgqueue_celery_attempt", default=None)
 
 
 def get_job_context() -> JobContext | None:
@@ -57,6 +57,6 @@ def complete() -> Iterator[None]:
         yield
 
 
-def _get_attempt_of_current_task() -> Attempt | None:
+def _get_attempt_of_current_task() -> CeleryAttempt | None:
     attempt = CURRENT_ATTEMPT.get()
     return None if attempt is None or attempt.is_in_nested_call else attempt

@@ -92,7 +92,7 @@ def parse_rate_limit(rate_limit: str | float | None) -> float:
     return float(rate(rate_limit))
 
 
-def parse_time(app: Any, text: str | None) -> datetime | None:
+def parse_time_header(app: Any, text: str | None) -> datetime | None:
     """Convert a message's `eta` or `expires` header to an aware datetime."""
     return maybe_make_aware(maybe_iso8601(text), app.timezone) if text else None
 

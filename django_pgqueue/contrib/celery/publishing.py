@@ -65,7 +65,7 @@ def _build_enqueue_request(message: RawMessage, queue: str, lowest_priority_firs
         run_message,
         queue_name=queue,
         priority=-priority if lowest_priority_first else priority,
-        run_after=internals.parse_time(app, headers.get("eta")),
+        run_after=internals.parse_time_header(app, headers.get("eta")),
         max_attempts=get_max_attempts(app, celery_task or app.Task),
         headers=job_headers,
     )

@@ -32,7 +32,7 @@ from ...log import log_extra, logger
 from ...models import Failure, Job
 from ...models.failure import OLDEST_FIRST
 from . import internals
-from .attempt import Attempt, FencedTask, abort_trace_after_database_error, send_task_failure
+from .attempt import CeleryAttempt, FencedTask, abort_trace_after_database_error, send_task_failure
 from .conf import PREFIX, get_app, get_max_attempts, get_time_limits
 from .lifecycle import build_node_name
 from .messages import RawMessage, decode_message, list_stamps, open_message
@@ -88,7 +88,7 @@ def run_message(context: JobContext, *args: Any, celery_message: str, **kwargs: 
     # With this setting, Celery would skip a task whose result was stored by an attempt that never committed.
     redelivered &= not celery_task.app.conf.worker_deduplicate_successful_tasks
     request = _build_request(celery_task, decode_message(celery_message), node_name, redelivered=redelivered)
-    attempt = Attempt(context, celery_task)
+    attempt = CeleryAttempt(context, celery_task)
     try:
         with attempt.activate():
             _apply_current_max_attempts(context, celery_task)
@@ -168,7 +168,7 @@ def report_end(context: JobContext, job_id: str) -> None:
         message |= {"body": "[[], {}, {}]", "content-type": "application/json", "content-encoding": "utf-8"}
         message["headers"].pop("compression", None)
         request = internals.build_request(celery_task, open_message(message, accept=None), node_name)
-    attempt = Attempt(context, celery_task)
+    attempt = CeleryAttempt(context, celery_task)
     with attempt.activate():
         if job.state == State.CANCELLED:
             terminated = job.failures.using(context.database).filter(generation=job.generation).exists()
@@ -193,7 +193,7 @@ def _build_celery_error(failure: Failure | None, request: Any) -> Any:
     return WorkerLostError(failure.message if failure else "The job has failed.")
 
 
-def _report_failure(attempt: Attempt, request: Any, error: Exception) -> None:
+def _report_failure(attempt: CeleryAttempt, request: Any, error: Exception) -> None:
     celery_task, task_context = attempt.celery_task, internals.build_task_context(request)
     attempt.start_continuation()
     celery_task.backend.mark_as_failure(
@@ -209,7 +209,7 @@ def _report_failure(attempt: Attempt, request: Any, error: Exception) -> None:
 
 
 def _report_revocation(
-    attempt: Attempt,
+    attempt: CeleryAttempt,
     request: Any,
     *,
     error: JobCancelled | None = None,

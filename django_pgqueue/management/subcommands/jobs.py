@@ -23,7 +23,7 @@ from ...models.payloads import HideSensitiveArguments
 from ...models.querysets import LIST_ANNOTATIONS
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
-from ...monitoring.history import Attempt, HistoryEntry, fetch_job_with_history_fields, format_timestamp
+from ...monitoring.history import AttemptRecord, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...operations import transitions
 from ...operations.base import summarize_operation_results
 from ...operations.jobs import JOB_RUNNING
@@ -429,7 +429,7 @@ def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iter
         yield from (f"  {escape_unprintable(line)}" for line in entry.log.splitlines())
 
 
-def _serialize_attempt(attempt: Attempt) -> dict[str, Any]:
+def _serialize_attempt(attempt: AttemptRecord) -> dict[str, Any]:
     keys = ["generation", "worker", "outcome", "waited_since", "claimed_at", "ended_at"]
     return select_attributes(attempt, keys) | {
         "rejections": [

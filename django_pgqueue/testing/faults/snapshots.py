@@ -89,8 +89,8 @@ class SideEffectTracker:
             rows = self._tables.capture_changes_and_roll_back(rollback)
         if (leftover := self._call_observe_callback()) != self.initial.value:
             raise AssertionError(
-                f"`observe` returned {truncate(repr(leftover))} between runs, but "
-                f"{truncate(repr(self.initial.value))} before the first run. It must reset its state on each "
+                f"`observe` returned {_shorten(repr(leftover))} between runs, but "
+                f"{_shorten(repr(self.initial.value))} before the first run. It must reset its state on each "
                 "call, for example by clearing the list of recorded calls."
             )
         return SideEffectSnapshot(rows=rows, emails=emails, value=value)
@@ -112,7 +112,7 @@ class SideEffectTracker:
         )
         value = ""
         if actual.value != expected.value:
-            value = f"`observe` returned {truncate(repr(actual.value))} instead of {truncate(repr(expected.value))}"
+            value = f"`observe` returned {_shorten(repr(actual.value))} instead of {_shorten(repr(expected.value))}"
         is_smaller = bool(value) and _is_smaller_than_expected(actual.value, expected.value)
         is_write_missing = is_smaller
         if rows and self._tables is not None:
@@ -352,7 +352,7 @@ def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[st
                 for name in row
                 if row[name] != expected_row[name]
             ]
-            lines.append(f"{table} {row['id']}: {truncate(', '.join(differing))}")
+            lines.append(f"{table} {row['id']}: {_shorten(', '.join(differing))}")
             extra, missing = extra - Counter([text]), missing - Counter([other])
     return [*lines, *_format_rows(f"{table}, unexpected", extra), *_format_rows(f"{table}, missing", missing)]
 
@@ -362,7 +362,7 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
     if not rows:
         return []
     texts = [
-        truncate(
+        _shorten(
             ", ".join(f"{name}={value!r}" for name, value in _parse_row(text).items() if value not in _EMPTY)
         )
         for text in rows.elements()
@@ -371,6 +371,6 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
     return [f"{label}: {'; '.join(texts[:_MAX_ROWS_SHOWN])}{more}"]
 
 
-def truncate(text: str) -> str:
+def _shorten(text: str) -> str:
     """Truncate text for use in an assertion message."""
     return text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:_MAX_TEXT_LENGTH]}…"

@@ -11,7 +11,7 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.contrib.celery import internals, lifecycle
-from django_pgqueue.contrib.celery.attempt import Attempt
+from django_pgqueue.contrib.celery.attempt import CeleryAttempt
 from django_pgqueue.contrib.celery.conf import get_backend
 from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.models import Job
@@ -20,7 +20,7 @@ from tests.worker.batches import succeed
 
 @pytest.mark.django_db(transaction=True)
 def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection():
-    attempt = Attempt(
+    attempt = CeleryAttempt(
         SimpleNamespace(database="default", claimed_job=None), SimpleNamespace(backend=object())
     )
     opened = []

@@ -178,7 +178,7 @@ def unblock_limited_jobs():
 
 
 def enqueue_chain():
-    return workflows.enqueue_workflow([workflows.WorkflowStage([REQUEST])] * 2)
+    return workflows.enqueue_workflow([workflows.StageRequest([REQUEST])] * 2)
 
 
 def update_dependents():
