@@ -1,6 +1,6 @@
 """The heartbeat, which renews this process's leases on its own thread and connection.
 
-`Worker` starts it. Each heartbeat also records rejected renewals, and updates this process's row in the worker
+`WorkerRuntime` starts it. Each heartbeat also records rejected renewals, and updates this process's row in the worker
 table. The replies report lost leases, cancellation requests and drain requests. The statement that renews leases
 is in `jobs.renew`. About once a second, the same thread saves the progress of running jobs, if it has changed.
 """

@@ -1,7 +1,7 @@
-"""`Worker`, which `runworker` creates to start, supervise and stop the pool and the worker's threads.
+"""`WorkerRuntime`, which `runworker` creates to start, supervise and stop the pool and the worker's threads.
 
 Jobs are claimed on the thread of `worker.loop.loop` and run in the pool. The heartbeat, maintenance, the reporter,
-the probes and the watchdog have their own threads. The thread that calls `Worker.run()` only supervises: it
+the probes and the watchdog have their own threads. The thread that calls `WorkerRuntime.run()` only supervises: it
 handles OS signals, closes stuck connections, and enforces the limits on memory, abandoned threads, a blocked
 event loop and leaked connections.
 """
@@ -67,7 +67,7 @@ MEMORY_CHECK_SECONDS = 2.0
 EARLY_RECYCLE_SECONDS = 60.0
 
 
-class Worker:
+class WorkerRuntime:
     """One worker process. `run` blocks until the worker has stopped and returns its exit code."""
 
     def __init__(self, settings: WorkerSettings) -> None:

@@ -23,7 +23,7 @@ from django_pgqueue.db.driver import is_stale_statement_error
 from django_pgqueue.db.errors import is_transaction_conflict, retry_on_conflict
 from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.worker.attempt import failures
-from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
@@ -190,7 +190,7 @@ def prepare_job_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Task], None]]:
     """Provide a function that runs a task on a single long-lived worker."""
     monkeypatch.setattr(failures, "CONFLICT_DELAY_SECONDS", (0.0, 0.01))
-    worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
+    worker = WorkerRuntime(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
 
     def run(job_task: Task) -> None:

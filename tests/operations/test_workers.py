@@ -13,7 +13,7 @@ from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring.status import WorkerHealth, build_worker_status
-from django_pgqueue.worker.main import Worker as RunningWorker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
@@ -66,7 +66,7 @@ def test_drained_worker_finishes_running_job_and_exits_without_claiming(
     settings = WorkerSettings(
         using="default", options=Options(), concurrency=2, listen=False, lease=timedelta(seconds=2)
     )
-    worker = RunningWorker(settings)
+    worker = WorkerRuntime(settings)
     with caplog.at_level("INFO", logger="django_pgqueue"):
         running = DatabaseThread(worker.run)
         try:

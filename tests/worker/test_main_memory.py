@@ -11,7 +11,7 @@ from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker import main
-from django_pgqueue.worker.main import MemoryMonitor, Worker
+from django_pgqueue.worker.main import MemoryMonitor, WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
@@ -37,7 +37,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     memory_mb = [50]
     monkeypatch.setattr(main, "get_process_memory_mb", lambda: memory_mb[0])
     monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
-    worker = Worker(
+    worker = WorkerRuntime(
         WorkerSettings(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
         )

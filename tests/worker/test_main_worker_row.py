@@ -6,14 +6,14 @@ import pytest
 
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.claimed_job import Phase
-from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 
 
 def test_jobs_with_unsaved_outcomes_are_neither_running_nor_prefetched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    worker = Worker(WorkerSettings(using="default", options=Options(), concurrency=8))
+    worker = WorkerRuntime(WorkerSettings(using="default", options=Options(), concurrency=8))
     phases = [Phase.RUNNING, Phase.COMMITTED, *[Phase.WAITING] * 6, *[Phase.ENDED] * 3]
     monkeypatch.setattr(
         worker._registry, "get_jobs", lambda: [SimpleNamespace(phase=each) for each in phases]

@@ -17,7 +17,7 @@ from django_pgqueue.models import Event, Revocation
 from django_pgqueue.monitoring.stats import StatsCollector, StatsFlusher
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.worker import maintenance
-from django_pgqueue.worker.main import Worker as RunningWorker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.maintenance import MaintenanceRunner, MaintenanceStepTimer
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
@@ -34,7 +34,7 @@ def test_worker_prunes_old_rows_automatically(settings):
         Event.objects.create(job_id=age, generation=1, kind="snoozed", created_at=Now() - age * DAY)
         Revocation.objects.create(key=str(age), created_at=Now() - age * DAY)
 
-    worker = RunningWorker(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
+    worker = WorkerRuntime(WorkerSettings(using="default", options=Options(), concurrency=1, listen=False))
     running = DatabaseThread(worker.run)
     try:
         until(

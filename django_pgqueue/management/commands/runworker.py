@@ -34,7 +34,7 @@ from ..base import (
 from ..worker_options import add_worker_arguments, build_worker_settings, get_queues_missing_from_settings
 
 if TYPE_CHECKING:
-    from ...worker.main import Worker
+    from ...worker.main import WorkerRuntime
 
 MAX_BANNER_ITEMS = 10
 LOG_LEVELS = {0: logging.ERROR, 1: logging.INFO, 2: logging.INFO, 3: logging.DEBUG}
@@ -97,9 +97,9 @@ class Command(BasePgQueueCommand):
         if exit_code:
             raise CommandError("The worker stopped after an error. See the log.", returncode=exit_code)
 
-    def make_worker(self, options: dict[str, Any], *, owns_process: bool) -> Worker:
+    def make_worker(self, options: dict[str, Any], *, owns_process: bool) -> WorkerRuntime:
         """Validate the options, configure logging, warn about likely misconfiguration and return the worker."""
-        from ...worker.main import Worker
+        from ...worker.main import WorkerRuntime
 
         settings = build_worker_settings(options, owns_process=owns_process)
         if settings.batch and connections[settings.using].in_atomic_block:
@@ -143,9 +143,11 @@ class Command(BasePgQueueCommand):
             except ImportError as error:
                 raise usage_error(f"CHILD_INITIALIZER {initializer!r} cannot be imported: {error}") from None
         import_project()
-        return Worker(replace(settings, retry_tracebacks=should_log_every_job(options["verbosity"])))
+        return WorkerRuntime(replace(settings, retry_tracebacks=should_log_every_job(options["verbosity"])))
 
-    def _print_banner(self, worker: Worker, schedules: list[ScheduleDeclaration], verbosity: int) -> None:
+    def _print_banner(
+        self, worker: WorkerRuntime, schedules: list[ScheduleDeclaration], verbosity: int
+    ) -> None:
         """Print the worker's ID, main settings, tasks and declared schedules, without querying the database."""
         if not verbosity:
             return

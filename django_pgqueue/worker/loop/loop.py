@@ -1,4 +1,4 @@
-"""The main loop, which `Worker` runs to save outcomes, claim jobs and pass them to the pool.
+"""The main loop, which `WorkerRuntime` runs to save outcomes, claim jobs and pass them to the pool.
 
 The loop also drives `worker.loop.supervisor` and the shutdown. All state here belongs to the loop thread,
 unless a method says that other threads may call it.

@@ -1,4 +1,4 @@
-"""The health file and the HTTP ports through which `Worker` exposes its liveness and metrics.
+"""The health file and the HTTP ports through which `WorkerRuntime` exposes its liveness and metrics.
 
 `HealthCheck` derives liveness and readiness from the worker loop. The health file, each port and each HTTP
 request have their own thread. None of them queries the database.

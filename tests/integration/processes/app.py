@@ -125,10 +125,12 @@ class ProcessesConfig(AppConfig):
         if "short-loop-limits" in FAULTS:
             from django_pgqueue.worker.attempt import event_loops
             from django_pgqueue.worker.loop import loop
-            from django_pgqueue.worker.main import Worker
+            from django_pgqueue.worker.main import WorkerRuntime
 
-            create = Worker.__init__
-            Worker.__init__ = lambda self, settings: create(self, replace(settings, shutdown_timeout=None))
+            create = WorkerRuntime.__init__
+            WorkerRuntime.__init__ = lambda self, settings: create(
+                self, replace(settings, shutdown_timeout=None)
+            )
             replace_attribute(event_loops, "BLOCKED_AFTER_SECONDS", 2.0)
             replace_attribute(loop, "SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=1)))
         if "ready-query" in FAULTS:

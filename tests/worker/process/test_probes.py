@@ -18,7 +18,7 @@ from django.db import OperationalError
 
 from django_pgqueue import task
 from django_pgqueue.conf import Options
-from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import Address, WorkerSettings
 from django_pgqueue.worker.pools.threads import ThreadPool
 from django_pgqueue.worker.process import probes
@@ -31,7 +31,7 @@ HTTP_PROBES = dict(re.findall(r"(\w+)Probe:\n +httpGet: \{path: (\S+), port: 800
 (FILE_PROBE,) = re.findall(r"^HEALTHCHECK .*?CMD (.*)$", DOCS, re.MULTILINE)
 ANY_PORT = Address("127.0.0.1", 0)
 
-Start = Callable[..., Worker]
+Start = Callable[..., WorkerRuntime]
 
 
 @task
@@ -44,10 +44,10 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
     """Yield a function that starts an in-process worker whose loop counts as stuck after 0.5 seconds."""
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=0.5))
     monkeypatch.setattr(probes, "TOUCH_SECONDS", 0.02)
-    running: list[tuple[Worker, DatabaseThread]] = []
+    running: list[tuple[WorkerRuntime, DatabaseThread]] = []
 
-    def start(**settings: object) -> Worker:
-        worker = Worker(
+    def start(**settings: object) -> WorkerRuntime:
+        worker = WorkerRuntime(
             WorkerSettings(
                 using="default", options=Options(), interval=timedelta(seconds=0.05), listen=False, **settings
             )
@@ -164,7 +164,7 @@ def test_metrics_endpoint_reports_attempts_and_slots(start: Start) -> None:
 def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_path: Path) -> None:
     (url, _) = start(health_port=ANY_PORT).urls
     port = int(url.split(":")[2].split("/")[0])
-    second = Worker(
+    second = WorkerRuntime(
         WorkerSettings(
             using="default",
             options=Options(),
@@ -179,7 +179,7 @@ def test_a_port_that_is_taken_keeps_the_worker_from_starting(start: Start, tmp_p
 
 def test_a_health_file_that_cannot_be_written_keeps_the_worker_from_starting(tmp_path: Path) -> None:
     file = tmp_path / "missing" / "worker"
-    worker = Worker(
+    worker = WorkerRuntime(
         WorkerSettings(using="default", options=Options(), health_port=ANY_PORT, health_file=file)
     )
     assert worker.run() == 1

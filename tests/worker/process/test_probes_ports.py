@@ -15,7 +15,7 @@ from socketserver import TCPServer
 import pytest
 
 from django_pgqueue.conf import Options
-from django_pgqueue.worker.main import Worker
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import Address, WorkerSettings
 from django_pgqueue.worker.process import probes
 from django_pgqueue.worker.process.probes import ProbeRequestHandler, ProbeResponse, ProbeServer
@@ -127,7 +127,7 @@ def test_head_request_returns_headers_only(port: Address) -> None:
 
 def test_unresolvable_host_is_named_in_startup_error() -> None:
     address = Address("no-such-host.invalid", 0)
-    worker = Worker(WorkerSettings(using="default", options=Options(), health_port=address))
+    worker = WorkerRuntime(WorkerSettings(using="default", options=Options(), health_port=address))
     assert worker.run() == 1
     problem = worker.startup_error
     assert problem is not None and problem.startswith("cannot listen on no-such-host.invalid:0: ")
