@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, TextIO
 
 from django.apps import AppConfig
+from django.apps.registry import Apps
 from django.db import DatabaseError, connections, router
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
@@ -29,7 +31,13 @@ class DjangoPgQueueConfig(AppConfig):
 
 
 def sync_schedules_after_migrate(
-    *, using: str, apps: Any = None, plan: Any = (), verbosity: int = 0, stdout: Any = None, **kwargs: Any
+    *,
+    using: str,
+    apps: Apps | None = None,
+    plan: Iterable[tuple[object, bool]] = (),
+    verbosity: int = 0,
+    stdout: TextIO | None = None,
+    **kwargs: Any,
 ) -> None:
     """Save the schedules declared in code to the queue's database after `migrate` or `flush`.
 

@@ -79,7 +79,7 @@ _ISOLATION = "default_transaction_isolation"
 
 
 @register
-def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+def check_queue_configuration(app_configs: object = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the backends in TASKS, related settings and the task modules, without querying the database."""
     if problem := get_tasks_framework_error():
         return [
@@ -115,7 +115,7 @@ def check_queue_configuration(app_configs: Any = None, **kwargs: Any) -> list[Ch
 
 @register(Tags.database)
 def check_database_encoding(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+    app_configs: object = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[Error]:
     """Check that the queue's databases use UTF-8. This runs with `migrate` and `check --database`."""
     return [
@@ -130,7 +130,7 @@ def check_database_encoding(
 
 
 @register(deploy=True)
-def check_production_settings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+def check_production_settings(app_configs: object = None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if DEBUG is enabled or a lease is too short for production, without querying the database."""
     messages: list[CheckMessage] = []
     aliases = backend_aliases() if apps.is_installed(APP) else []
@@ -168,7 +168,7 @@ def check_production_settings(app_configs: Any = None, **kwargs: Any) -> list[Ch
 
 @register(Tags.database, deploy=True)
 def check_database_servers(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+    app_configs: object = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
     """Report PostgreSQL server and role settings that are unsafe for the queue.
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
@@ -18,6 +18,9 @@ from django.utils.module_loading import import_string
 from . import constants
 from .constants import ALL_QUEUES, MAX_QUEUE_NAME, FencingMode
 from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
+
+if TYPE_CHECKING:
+    from .backend import PgQueueBackend
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
@@ -185,12 +188,12 @@ class Options:
                 f"HEARTBEAT_INTERVAL ({self.heartbeat_interval}) must be at most half of LEASE ({self.lease}), "
                 "or a healthy job would lose its lease. The default is one third of LEASE."
             )
-        for name, bound in _INTEGERS.items():
+        for name, limits in _INTEGERS.items():
             value = getattr(self, name)
             if not isinstance(value, int) or isinstance(value, bool):
                 yield f"{name.upper()} must be an integer, not {value!r}"
-            elif not bound.contains(value):
-                yield f"{name.upper()} must be between {bound.minimum} and {bound.maximum}, not {value}"
+            elif not limits.contains(value):
+                yield f"{name.upper()} must be between {limits.minimum} and {limits.maximum}, not {value}"
         if self.fencing not in FencingMode.values:
             yield f"FENCING must be one of {', '.join(FencingMode.values)}, not {self.fencing!r}"
         for name in ("listen", "reuse_connections", "store_logs", "schedules_enabled"):
@@ -222,14 +225,14 @@ class Options:
             yield "DATABASE and DATABASES cannot both be set"
 
 
-def _iter_duration_errors(name: str, value: object, bound: constants.OptionRange) -> Iterator[str]:
+def _iter_duration_errors(name: str, value: object, bound: constants.DurationRange) -> Iterator[str]:
     if not isinstance(value, timedelta):
         yield f"{name} must be a datetime.timedelta, not {value!r}"
     elif not bound.contains(value):
         yield f"{name} must be at least {bound.minimum} and at most {bound.maximum}, not {value}"
 
 
-def _iter_retention_errors(name: str, value: object, bound: constants.OptionRange) -> Iterator[str]:
+def _iter_retention_errors(name: str, value: object, bound: constants.DurationRange) -> Iterator[str]:
     by_queue = value if isinstance(value, Mapping) else {ALL_QUEUES: value}
     for queue, retention in by_queue.items():
         if not (isinstance(queue, str) and 0 < len(queue) <= MAX_QUEUE_NAME):
@@ -292,6 +295,11 @@ def parse_backend_options(alias: str, raw: Mapping[str, Any]) -> Options:
         return Options(**{field_names[key]: value for key, value in raw.items()})
     except ImproperlyConfigured as error:
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
+
+
+def is_queue_backend(backend: object) -> TypeGuard[PgQueueBackend]:
+    """Return whether a task backend is this package's. Lower layers cannot import the class for `isinstance()`."""
+    return hasattr(backend, "has_workers")
 
 
 def backend_aliases() -> list[str]:

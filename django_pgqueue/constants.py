@@ -6,8 +6,9 @@ a command-line flag.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Generic, TypeVar
 
 from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
@@ -163,17 +164,25 @@ class ScheduleOverlapPolicy(TextChoices):
     SKIP = "skip", _("skip")
 
 
-class OptionRange(NamedTuple):
+ValueT = TypeVar("ValueT", int, timedelta)
+DefaultT_co = TypeVar("DefaultT_co", covariant=True)
+
+
+@dataclass(frozen=True, slots=True)
+class OptionRange(Generic[ValueT, DefaultT_co]):
     """The default and the inclusive range of a numeric or duration option."""
 
-    default: Any
-    minimum: Any
-    maximum: Any
+    default: DefaultT_co
+    minimum: ValueT
+    maximum: ValueT
 
-    def contains(self, value: Any) -> bool:
+    def contains(self, value: ValueT) -> bool:
         """Return whether `value` is within the range. The caller must check its type first."""
-        return bool(self.minimum <= value <= self.maximum)
+        return self.minimum <= value <= self.maximum
 
+
+IntegerRange = OptionRange[int, int | None]
+DurationRange = OptionRange[timedelta, timedelta | None]
 
 _MIN_DURATION = timedelta(milliseconds=100)
 _ZERO = timedelta(0)

@@ -10,9 +10,10 @@ import logging
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ..compat import (
+    BaseTaskBackend,
     Task,
     TaskResult,
     TaskResultDoesNotExist,
@@ -34,6 +35,9 @@ from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from .results import JobError, get_signal_sender, task_result_from_job, task_result_from_lease
 
+if TYPE_CHECKING:
+    from ..backend import PgQueueBackend
+
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
     """Send the `task_enqueued` signal for each task result, unless nothing would receive or log it."""
@@ -42,13 +46,13 @@ def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
             send_signal(task_enqueued, sender, task_result=result)
 
 
-def send_task_enqueued_for_jobs(backend: Any, job_ids: Iterable[int], *, using: str) -> None:
+def send_task_enqueued_for_jobs(backend: BaseTaskBackend, job_ids: Iterable[int], *, using: str) -> None:
     """Send `task_enqueued` for new jobs in the database `using`, except those that have already been deleted."""
 
     def iter_results() -> Iterator[TaskResult]:
         for job_id in job_ids:
             with suppress(TaskResultDoesNotExist):
-                yield backend.get_result(str(job_id), using=using)
+                yield cast("PgQueueBackend", backend).get_result(str(job_id), using=using)
 
     send_task_enqueued(type(backend), iter_results())
 

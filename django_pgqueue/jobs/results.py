@@ -34,7 +34,7 @@ from ..compat import (
     TaskResultStatus,
     task_backends,
 )
-from ..conf import BACKEND_PATH, get_raw_backend_options, parse_backend_options
+from ..conf import BACKEND_PATH, get_raw_backend_options, is_queue_backend, parse_backend_options
 from ..constants import FINISHED_STATES, State, parse_row_id
 from ..db.connections import get_idle_pooled_connections, holds_cursor_or_advisory_lock, in_test_transaction
 from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from ..operations.base import OperationResult
 
 R_co = TypeVar("R_co", covariant=True)
+ResultT = TypeVar("ResultT", bound=TaskResult)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -115,12 +116,11 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         Raises:
             TaskResultDoesNotExist: If the job was deleted.
         """
-        backend: Any = self.task.get_backend()
-        is_queue_backend = hasattr(backend, "has_workers")  # The alias may now name another kind of backend.
-        if not is_queue_backend or list(get_backend_databases(backend.conf)) == [self.database]:
-            latest = backend.get_result(self.id)  # A subclass may override this with Django's signature.
-        else:
+        backend = self.task.get_backend()  # The alias may now name another kind of backend.
+        if is_queue_backend(backend) and list(get_backend_databases(backend.conf)) != [self.database]:
             latest = backend.get_result(self.id, using=self.database)
+        else:
+            latest = backend.get_result(self.id)  # A subclass may override this with Django's signature.
         for name in _REFRESHED_FIELDS:
             if hasattr(latest, name):  # Another backend's result has only Django's fields.
                 object.__setattr__(self, name, getattr(latest, name))
@@ -296,7 +296,7 @@ def task_result_from_job(
     result_class: type[JobResult[Any]] = JobResult,
     *,
     import_task: bool = True,
-) -> TaskResult:
+) -> JobResult[Any]:
     """Build a task result of type `result_class` from a Job, with one TaskError per failed attempt.
 
     An unrecognized job state is reported as READY. `import_task` says whether the task's module may be
@@ -500,7 +500,7 @@ def make_task_result(
     value: Any = None,
     result_class: type[JobResult[Any]] = JobResult,
     **extra_fields: Any,
-) -> TaskResult:
+) -> JobResult[Any]:
     """Build a `JobResult`. `extra_fields` can set its other fields, such as its timestamps and errors."""
     values: dict[str, Any] = {"task": task, "id": str(job_id), "status": status, "backend": task.backend}
     values |= {"args": args, "kwargs": kwargs, "_return_value": value, "errors": [], "worker_ids": []}
@@ -508,7 +508,7 @@ def make_task_result(
     return result_class(**values)
 
 
-def mark_result_as_existing_job(result: TaskResult) -> TaskResult:
+def mark_result_as_existing_job(result: ResultT) -> ResultT:
     """Mark a result as referring to an existing job with the same unique key, and return the result."""
     object.__setattr__(result, "existing", True)
     return result

@@ -6,7 +6,7 @@ Jobs store the paths of the tasks, so the tasks must stay in this module. A work
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -129,10 +129,12 @@ class EmailBackend(BaseEmailBackend):
 
     def _enqueue(self, calls: list[tuple[PgTask[..., None], dict[str, Any]]], queue_name: str) -> None:
         alias = conf.get_email_task_backend()
-        backend: Any = task_backends[alias]
-        # The savepoint keeps a suppressed error from breaking the caller's transaction.
-        is_atomic = getattr(backend, "has_workers", False) and (self.fail_silently or len(calls) > 1)
-        with transaction.atomic(using=backend.database) if is_atomic else nullcontext():
+        backend = task_backends[alias]
+        block: AbstractContextManager[None] = nullcontext()
+        if conf.is_queue_backend(backend) and backend.has_workers and (self.fail_silently or len(calls) > 1):
+            # The savepoint keeps a suppressed error from breaking the caller's transaction.
+            block = transaction.atomic(using=backend.database)
+        with block:
             for email_task, message in calls:
                 email_task.using(backend=alias, queue_name=queue_name).enqueue(
                     message=message, using=self.using

@@ -31,7 +31,7 @@ from django.utils import timezone
 from django.utils.connection import ConnectionDoesNotExist
 
 from ..checks import check_queue_configuration
-from ..constants import MAX_QUEUE_NAME, OptionRange
+from ..constants import MAX_QUEUE_NAME, DurationRange, IntegerRange
 from ..db.errors import first_line_of_error, get_sqlstate
 from ..db.routing import SELECTED_DATABASE, format_command, get_queue_database, iter_queue_databases
 from ..formatting import clamp_datetime_for_display
@@ -159,7 +159,7 @@ def suggest_close_matches(name: str, known_names: Collection[str]) -> str:
     return f" Did you mean {' or '.join(repr(names[match]) for match in matches)}?" if matches else ""
 
 
-def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:
+def parse_integer(option: str, text: str | int, bound: IntegerRange) -> int:
     """Parse a command-line option as an integer. Raise CommandError if it is invalid or out of range."""
     try:
         number = int(text)
@@ -170,7 +170,7 @@ def parse_integer(option: str, text: str | int, bound: OptionRange) -> int:
     return number
 
 
-def parse_seconds(option: str, text: str | float, bound: OptionRange) -> timedelta:
+def parse_seconds(option: str, text: str | float, bound: DurationRange) -> timedelta:
     """Parse a command-line option as a duration in seconds. Raise CommandError if it is invalid or out of
     range.
     """

@@ -34,6 +34,7 @@ from ..constants import (
 from .schedule_run import keep_run_results
 
 if TYPE_CHECKING:
+    from ..jobs.lease import Lease
     from . import Job  # noqa: F401 - named in the base class of JobQuerySet
 
 
@@ -126,7 +127,7 @@ class JobQuerySet(QuerySet["Job"]):
             reserves_key, task=task, unique_key=unique_key, cancel_requested_at=None
         )
 
-    def last_claimed_by(self, lease: Any) -> Self:
+    def last_claimed_by(self, lease: Lease) -> Self:
         """Filter to the job that `lease` belongs to, provided that the job has not been claimed again.
 
         The job matches even if it is no longer running.
@@ -134,7 +135,7 @@ class JobQuerySet(QuerySet["Job"]):
         claimed_at = FromEpochMicroseconds(lease.claimed)
         return self.filter(pk=lease.job_id, generation=lease.generation, last_attempted_at=claimed_at)
 
-    def held_by_lease(self, lease: Any) -> Self:
+    def held_by_lease(self, lease: Lease) -> Self:
         """Filter to the job that is still running under `lease`, even if the lease has expired."""
         return self.last_claimed_by(lease).running()
 

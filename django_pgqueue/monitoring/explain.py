@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Case, Q, QuerySet, When
 from django.utils.translation import gettext as _
@@ -53,6 +53,9 @@ from .history import (
     get_job_wait_start_time,
 )
 from .status import fetch_limit_settings, fetch_workers
+
+if TYPE_CHECKING:
+    from .history import HistoryEvent, HistoryFailure, HistoryJob
 
 # If a job has been ready for longer than this, explain why no worker has claimed it.
 EXPECTED_CLAIM_DELAY = timedelta(seconds=10)
@@ -116,7 +119,9 @@ class JobHistory:
         return (*self.state_summary, *self.attempt_summary)
 
 
-def get_job_history(job: Any, *, failures: bool, rejections: bool, events: bool, using: str) -> JobHistory:
+def get_job_history(
+    job: HistoryJob, *, failures: bool, rejections: bool, events: bool, using: str
+) -> JobHistory:
     """Return a job's attempts and timeline, with an explanation of its current state.
 
     `job` must come from `fetch_job_with_history_fields()`. Pass False for `failures`, `rejections` or `events` to leave
@@ -174,7 +179,7 @@ def explain_current_job_state(
     if blocker is not None:
         sentences = [blocker]
     elif job.state == State.BLOCKED and job.limit_key is not None:
-        sentences = list(_describe_blocking_limit(job, using))
+        sentences = list(_describe_blocking_limit(job, job.limit_key, using))
     else:
         sentences = list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
@@ -182,7 +187,7 @@ def explain_current_job_state(
     return tuple(sentences)
 
 
-def _describe_retry_refusal(job: Any, using: str) -> JobHistoryMessage | None:
+def _describe_retry_refusal(job: HistoryJob, using: str) -> JobHistoryMessage | None:
     if job.retry_refusal is not None:
         return _build_history_message(_("Retry is not available. {why}"), why=job.retry_refusal)
     if not job.has_needs or job.state in UNFINISHED_STATES:
@@ -247,7 +252,7 @@ def _describe_waiting_job(records: JobHistoryRecords, using: str) -> Iterator[Jo
         yield from _describe_queue_at_concurrency_limit(job, using) or [_describe_ready_job(job, using)]
 
 
-def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[JobHistoryMessage]:
+def _describe_queue_at_concurrency_limit(job: HistoryJob, using: str) -> list[JobHistoryMessage]:
     """Return sentences explaining that the job is waiting because its queue is at its concurrency limit.
 
     The sentences name the queue's running jobs. Return an empty list if the limit has not been reached.
@@ -263,7 +268,7 @@ def _describe_queue_at_concurrency_limit(job: Any, using: str) -> list[JobHistor
     return [sentence, *_describe_jobs_occupying_limit(running, job.clock)]
 
 
-def _describe_ready_job(job: Any, using: str) -> JobHistoryMessage:
+def _describe_ready_job(job: HistoryJob, using: str) -> JobHistoryMessage:
     queue = ModelObjectReference(model_name="queue", key=job.queue)
     if job.is_queue_paused or job.clock - job.run_after < EXPECTED_CLAIM_DELAY:
         return _build_history_message(
@@ -281,6 +286,7 @@ def _describe_ready_job(job: Any, using: str) -> JobHistoryMessage:
 def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMessage]:
     job = records.job
     worker = next(reversed(records.workers), "") or _("a worker")
+    assert job.lease_until is not None  # The constraint pgqueue_job_lease guarantees this.
     if job.lease_until < job.clock:
         template = _("Held by {worker}, whose lease expired at {until}; no worker has reclaimed the job yet.")
     else:
@@ -339,7 +345,7 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
     return _build_history_message(_("Cancelled at {at}; the reason was not recorded."), at=at)
 
 
-def _get_last_event(records: JobHistoryRecords, kind: EventKind) -> Any:
+def _get_last_event(records: JobHistoryRecords, kind: EventKind) -> HistoryEvent | None:
     """Return the job's most recent event of the given kind, or None if there is none."""
     return next((event for event in reversed(records.events) if event.kind == kind), None)
 
@@ -349,8 +355,8 @@ def _get_cancelling_actor(records: JobHistoryRecords) -> str:
     return event.actor if event and event.actor else _("an unknown user")
 
 
-def _describe_blocking_limit(job: Any, using: str) -> Iterator[JobHistoryMessage]:
-    (limit,) = fetch_limit_settings([job.limit_key], using=using)
+def _describe_blocking_limit(job: HistoryJob, key: str, using: str) -> Iterator[JobHistoryMessage]:
+    (limit,) = fetch_limit_settings([key], using=using)
     active_jobs = Job.objects.using(using).filter(OCCUPIES_LIMIT, limit_key=limit.key)
     reference = ModelObjectReference(model_name="limitstate", key=limit.key)
     if not limit.is_known:
@@ -396,7 +402,7 @@ def _describe_jobs_occupying_limit(jobs: QuerySet[Any], now: datetime) -> Iterat
         yield _build_history_message(_("The limit is occupied by {jobs}."), jobs=tuple(clauses))
 
 
-def _describe_queue_pauses(job: Any, using: str) -> Iterator[JobHistoryMessage]:
+def _describe_queue_pauses(job: HistoryJob, using: str) -> Iterator[JobHistoryMessage]:
     rows = Queue.objects.using(using).filter(HAS_ACTIVE_PAUSE, Q(name=job.queue) | Q(name=ALL_QUEUES))
     for queue in rows.order_by("-name")[:2]:
         name: JobHistoryMessageValue = ModelObjectReference(model_name="queue", key=queue.name)
@@ -548,7 +554,11 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
             template=template, parts={"generation": generation, "at": expired_at or failure.created_at}
         )
     if failure is not None:
-        parts = {"generation": generation, "at": failure.created_at, "why": get_failure_display_name(failure)}
+        parts: dict[str, str | datetime] = {
+            "generation": generation,
+            "at": failure.created_at,
+            "why": get_failure_display_name(failure),
+        }
         # A manual retry resets the attempt count.
         if records.job.attempts <= records.job.generation - attempt.generation:
             template = _("generation {generation} failed at {at} ({why})")
@@ -580,14 +590,14 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
     )
 
 
-def get_failure_display_name(failure: Any) -> str:
+def get_failure_display_name(failure: HistoryFailure) -> str:
     """Return the exception's unqualified class name, or the kind of failure if there was no exception."""
     kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
     return failure.exception_class.rpartition(".")[2] or kind
 
 
-def _get_attempt_end_message_template(event: Any) -> str:
-    templates = {
+def _get_attempt_end_message_template(event: HistoryEvent) -> str:
+    templates: dict[str, str] = {
         EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
         EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
         EventKind.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
@@ -607,7 +617,7 @@ def _describe_changes_between_claims(
     `generation` is the number of the earlier claim. Examples of changes are a manual retry, a move to another
     queue, and replacement by a duplicate job.
     """
-    templates = {
+    templates: dict[str, str] = {
         EventKind.RETRIED: _("{who} retried it at {at}"),
         EventKind.RUN_NOW: _("{who} requested an immediate run at {at}"),
         EventKind.RESCHEDULED: _("{who} rescheduled it at {at}"),
@@ -619,7 +629,7 @@ def _describe_changes_between_claims(
             yield JobHistoryMessage(template=templates[event.kind], parts=_get_event_template_values(event))
 
 
-def _get_event_template_values(event: Any) -> dict[str, str | datetime]:
+def _get_event_template_values(event: HistoryEvent) -> dict[str, str | datetime]:
     return {
         "who": event.actor or _("an unknown user"),
         "at": event.created_at,
@@ -739,7 +749,7 @@ class PrerequisiteOrDependentList:
         return text % {"count": count} if count > 0 else ""
 
 
-def get_prerequisites(job: Any, using: str) -> PrerequisiteOrDependentList:
+def get_prerequisites(job: HistoryJob, using: str) -> PrerequisiteOrDependentList:
     """Return the jobs that this job depends on, including those that have finished."""
     rows = Prerequisite.objects.using(using).filter(job_id=job.pk).order_by("-position")
     return _fetch_prerequisites_or_dependents(
@@ -747,7 +757,7 @@ def get_prerequisites(job: Any, using: str) -> PrerequisiteOrDependentList:
     )
 
 
-def get_dependents(job: Any, using: str) -> PrerequisiteOrDependentList | None:
+def get_dependents(job: Job, using: str) -> PrerequisiteOrDependentList | None:
     """Return the jobs that depend on this job, or None if there are none."""
     if not job.has_dependents:
         return None
@@ -771,7 +781,9 @@ def _fetch_prerequisites_or_dependents(
     )
 
 
-def _fetch_parent_and_children(job: Any, using: str) -> tuple[RelatedJob | None, tuple[RelatedJob, ...]]:
+def _fetch_parent_and_children(
+    job: HistoryJob, using: str
+) -> tuple[RelatedJob | None, tuple[RelatedJob, ...]]:
     header = job.known_headers[PARENT_JOB_HEADER]
     parent_id = parse_row_id(header) if isinstance(header, int) else None
     child_ids = sorted(job.child_ids)[:MAX_SHOWN_RELATED_JOBS]
@@ -794,7 +806,7 @@ def _fetch_related_jobs(allow_failures: dict[int, bool], using: str) -> list[Rel
 
 
 def describe_blocking_prerequisite(
-    job: Any, prerequisites: PrerequisiteOrDependentList | None, failures: Iterable[Any]
+    job: HistoryJob, prerequisites: PrerequisiteOrDependentList | None, failures: Iterable[HistoryFailure]
 ) -> JobHistoryMessage | None:
     """Describe the prerequisite job that this job is waiting for or was cancelled because of.
 

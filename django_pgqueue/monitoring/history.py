@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from django.db.models import (
     Case,
@@ -69,6 +69,32 @@ _COLUMNS = (
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
+
+if TYPE_CHECKING:  # Django would register a real subclass as another model.
+
+    class HistoryJob(Job):
+        """A job with the annotations of `fetch_job_with_history_fields()`."""
+
+        clock: datetime
+        shown_state: str
+        last_workers: list[str] | None
+        is_queue_paused: bool
+        queue_concurrency: int | None
+        has_needs: bool
+        known_headers: dict[str, object]
+        child_ids: list[int]
+        retry_refusal: str | None
+
+    class HistoryFailure(Failure):
+        """A failure whose message and traceback were shortened by the query."""
+
+        message_start: str
+        traceback_end: str
+
+    class HistoryEvent(Event):
+        """An event whose note was shortened by the query."""
+
+        note_start: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,18 +232,18 @@ class JobHistoryRecords:
     `has_more` names the lists that were truncated.
     """
 
-    job: Any
+    job: HistoryJob
     workers: Sequence[str]
-    failures: Sequence[Any]
-    rejections: Sequence[Any]
-    events: Sequence[Any]
+    failures: Sequence[HistoryFailure]
+    rejections: Sequence[Rejection]
+    events: Sequence[HistoryEvent]
     can_view_failures: bool
     can_view_events: bool
     has_more: frozenset[str]
 
 
 def fetch_job_history_records(
-    job: Any, *, failures: bool, rejections: bool, events: bool, using: str
+    job: HistoryJob, *, failures: bool, rejections: bool, events: bool, using: str
 ) -> JobHistoryRecords:
     """Fetch a job's recent failures, rejected writes and events.
 
@@ -248,13 +274,13 @@ _CHILD_IDS = f"""to_jsonb(ARRAY(
     SELECT id FROM child LIMIT {MAX_SHOWN_RELATED_JOBS + 1}))"""
 
 
-def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotations: Any) -> Any:
+def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotations: Any) -> HistoryJob | None:
     """Fetch a job with the annotations that its history needs. Return None if the job does not exist."""
     pauses = Queue.objects.using(using).filter(
         HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES)
     )
     rows = Job.objects.using(using).filter(pk=job_id).only(*_COLUMNS)
-    return rows.annotate(
+    job = rows.annotate(
         **extra_annotations,
         clock=Now(),
         shown_state=SHOWN_STATE,
@@ -270,6 +296,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
             When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_HISTORY_MESSAGE_CHARS))
         ),
     ).first()
+    return cast("HistoryJob | None", job)
 
 
 def _fetch_failures(job_id: int, using: str) -> list[Any]:
@@ -335,7 +362,7 @@ def build_attempts(records: JobHistoryRecords) -> tuple[AttemptRecord, ...]:
     )
 
 
-def get_attempt_failure(records: JobHistoryRecords, generation: int) -> Any:
+def get_attempt_failure(records: JobHistoryRecords, generation: int) -> HistoryFailure | None:
     """Return the failure that ended an attempt, or None if none was recorded."""
     return next(
         (
@@ -347,7 +374,7 @@ def get_attempt_failure(records: JobHistoryRecords, generation: int) -> Any:
     )
 
 
-def get_events_for_claim(records: JobHistoryRecords, generation: int) -> list[Any]:
+def get_events_for_claim(records: JobHistoryRecords, generation: int) -> list[HistoryEvent]:
     """Return the events recorded between one claim of the job and the next, oldest first.
 
     `generation` identifies the claim: 1 for the first, 2 for the second, and so on.
@@ -355,7 +382,7 @@ def get_events_for_claim(records: JobHistoryRecords, generation: int) -> list[An
     return [event for event in records.events if event.generation == generation]
 
 
-def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> Any:
+def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> HistoryEvent | None:
     """Return the event that ended an attempt, or None if none was recorded."""
     for event in get_events_for_claim(records, generation):
         # An EXPIRED event has an actor only if a worker had claimed the job.
@@ -430,7 +457,7 @@ def _get_attempt_outcome(
     job = records.job
     is_last = generation == job.generation
     if is_last and job.state == State.RUNNING:
-        is_expired = job.lease_until < job.clock
+        is_expired = job.lease_until is not None and job.lease_until < job.clock
         return (AttemptStatus.LOST, job.lease_until) if is_expired else (AttemptStatus.RUNNING, None)
     if is_last and job.state == State.DONE:
         return (
@@ -473,7 +500,8 @@ def build_history_entries(
     """
     job, claims = records.job, records.job.generation
     last_record_at: dict[int, datetime] = {}
-    for record in (*records.failures, *records.events):
+    failures_and_events: list[Failure | Event] = [*records.failures, *records.events]
+    for record in failures_and_events:
         last_record_at[record.generation] = max(
             record.created_at, last_record_at.get(record.generation, record.created_at)
         )
@@ -504,7 +532,7 @@ def build_history_entries(
     return tuple(item for *_key, item in sorted(keyed_entries, key=lambda entry: entry[:3]))
 
 
-def _build_enqueue_entry(job: Any) -> HistoryEntry:
+def _build_enqueue_entry(job: HistoryJob) -> HistoryEntry:
     delay = job.run_after - job.enqueued_at
     # Unblocking a job and retrying it both overwrite run_after.
     was_unblocked = job.limit_key is not None and job.state == State.READY
@@ -522,7 +550,7 @@ def _build_claim_entry(attempt: AttemptRecord) -> HistoryEntry:
     return HistoryEntry(at=attempt.claimed_at, category="running", title=title, worker=attempt.worker)
 
 
-def build_failure_entry(failure: Any) -> HistoryEntry:
+def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
     """Build the timeline entry for a failure, with its error message, traceback and log lines."""
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return HistoryEntry(
@@ -583,7 +611,7 @@ def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
     )
 
 
-def _build_event_entry(event: Any) -> HistoryEntry:
+def _build_event_entry(event: HistoryEvent) -> HistoryEntry:
     label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
     return HistoryEntry(
         at=event.created_at,
@@ -595,7 +623,7 @@ def _build_event_entry(event: Any) -> HistoryEntry:
     )
 
 
-def _has_cancel_request_event(events: Iterable[Any], requested_at: datetime) -> bool:
+def _has_cancel_request_event(events: Iterable[Event], requested_at: datetime) -> bool:
     """Return whether `events` includes the request to cancel the job that was made at `requested_at`.
 
     The event is missing if the cancellation was requested with raw SQL.
@@ -612,11 +640,11 @@ def _build_omitted_attempts_entry(count: int) -> HistoryEntry:
     return HistoryEntry(at=None, category="plain", title=title % {"count": count})
 
 
-def _build_cancel_request_entry(job: Any) -> HistoryEntry:
+def _build_cancel_request_entry(job: HistoryJob) -> HistoryEntry:
     return HistoryEntry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
 
 
-def _build_job_finished_entry(job: Any) -> HistoryEntry:
+def _build_job_finished_entry(job: HistoryJob) -> HistoryEntry:
     is_known_state = job.state in State.values
     label = State(job.state).label if is_known_state else job.state
     category = job.state if is_known_state else "plain"

@@ -278,11 +278,12 @@ def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
             yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))
 
 
-def fetch_database_time(using: str) -> Any:
+def fetch_database_time(using: str) -> datetime:
     """Return the current time on the database's clock."""
     with connections[using].cursor() as cursor:
         cursor.execute(f"SELECT statement_timestamp() {OWN_STATEMENT}")
-        return cursor.fetchone()[0]
+        now: datetime = cursor.fetchone()[0]
+        return now
 
 
 # Find the holder and age of the oldest snapshot. While it exists, VACUUM cannot remove rows changed after it,

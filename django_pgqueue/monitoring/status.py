@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.db import connections
 from django.db.models import F, TextChoices
@@ -376,6 +376,14 @@ def get_dead_worker_timeout() -> timedelta:
 UNSEEN_FOR = Now() - F("seen_at")
 
 
+if TYPE_CHECKING:
+
+    class WorkerWithAge(Worker):
+        """A worker that is annotated with `UNSEEN_FOR`."""
+
+        unseen_for: timedelta
+
+
 def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerStatus]:
     """Return the status of registered workers, most recently seen first.
 
@@ -384,10 +392,10 @@ def fetch_workers(worker_id: str | None = None, *, using: str) -> list[WorkerSta
     workers = Worker.objects.using(using).annotate(unseen_for=UNSEEN_FOR).order_by("-seen_at", "pk")
     if worker_id is not None:
         workers = workers.filter(pk=worker_id)
-    return [build_worker_status(worker) for worker in workers[:MAX_LISTED_WORKERS]]
+    return [build_worker_status(cast("WorkerWithAge", worker)) for worker in workers[:MAX_LISTED_WORKERS]]
 
 
-def build_worker_status(worker: Any) -> WorkerStatus:
+def build_worker_status(worker: WorkerWithAge) -> WorkerStatus:
     """Return the status of a `Worker` that is annotated with `unseen_for`."""
     values = {name: getattr(worker, name) for name in WorkerStatus.__dataclass_fields__ if name != "health"}
     values |= {"queues": tuple(worker.queues or ()), "excluded": tuple(worker.excluded or ())}

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from django.db import transaction
 from django.db.models import Max
@@ -30,6 +30,9 @@ from ..serialization import (
 from ..tasks.arguments import check_task_arguments
 from ..tasks.base import PgTask
 from ..tasks.registry import find_discovered_task, get_imported_task_paths
+
+if TYPE_CHECKING:
+    from ..backend import PgQueueBackend
 
 
 class CannotEnqueue(ValueError):
@@ -110,8 +113,7 @@ def enqueue_task(
 def _enqueue_and_record(
     task: PgTask[..., Any], args: list[Any], kwargs: dict[str, Any], *, by: str, using: str | None
 ) -> EnqueueResult:
-    backend: Any = task.get_backend()
-    database = backend.database
+    database = cast("PgQueueBackend", task.get_backend()).database
     if using and using != database:
         raise InvalidTask(f"{task.name} stores its jobs in the database {database!r}, not in {using!r}")
     events = Event.objects.using(database)
@@ -119,7 +121,7 @@ def _enqueue_and_record(
         last_event_id = events.aggregate(id=Max("pk", default=0))["id"]
         result = task.enqueue(*args, **kwargs)
         job_id = int(result.id)
-        outcome: Any = "enqueued"
+        outcome: Literal["enqueued", "duplicate", "replaced"] = "enqueued"
         if result.existing:  # Only this event tells a replaced job from an unchanged one.
             replacements = events.filter(job_id=job_id, kind=EventKind.REPLACED, pk__gt=last_event_id)
             outcome = "replaced" if replacements.exists() else "duplicate"
@@ -170,7 +172,7 @@ def _get_enqueue_refusal(path: str) -> CannotEnqueue | None:
 
 def find_task_to_enqueue(path: str) -> PgTask[..., Any]:
     """Return the task with this path. Raise CannotEnqueue, suggesting similar paths, if it cannot be enqueued."""
-    task: Any = find_discovered_task(path)
+    task = find_discovered_task(path)
     if task is None and ":" not in path and (matches := _find_similar_paths(path[:200])):
         raise CannotEnqueue(
             gettext_noop("There is no task %(task)s. Did you mean %(matches)s?"),
@@ -179,7 +181,8 @@ def find_task_to_enqueue(path: str) -> PgTask[..., Any]:
         )
     if refusal := _get_enqueue_refusal(path):
         raise refusal
-    return task  # type: ignore[no-any-return]
+    assert isinstance(task, PgTask)  # Any other task is refused.
+    return task
 
 
 def _find_similar_paths(text: str) -> list[str]:

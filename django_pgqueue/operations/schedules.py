@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta, tzinfo
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.apps import apps
 from django.db import connections, transaction
 from django.db.models import Q
 from django.utils.timezone import get_default_timezone
 
-from ..compat import Task, TaskResult
+from ..compat import Task
 from ..conf import are_schedules_enabled, get_health_thresholds, get_settings_module_name
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
@@ -28,7 +28,12 @@ from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import get_schedule_databases, mark_result_as_existing_job, task_result_from_job
+from ..jobs.results import (
+    JobResult,
+    get_schedule_databases,
+    mark_result_as_existing_job,
+    task_result_from_job,
+)
 from ..models import Event, Failure, Job, Schedule
 from ..models.failure import OLDEST_FIRST
 from ..models.schedule_run import RUN_DURATION
@@ -149,7 +154,7 @@ def schedule_status(
     """
     params = {"names": None if names is None else list(names)}
     rows = Schedule.objects.using(get_queue_database(using)).raw(SCHEDULE_STATUS, params)
-    return [_build_schedule_status(row, occurrences) for row in rows]
+    return [_build_schedule_status(cast("ScheduleStatusRow", row), occurrences) for row in rows]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,7 +224,7 @@ SET_LAST_JOB = f"""
 
 def run_schedule(
     name: str, /, by: str = "", *, scheduled_for: datetime | None = None, using: str | None = None
-) -> TaskResult:
+) -> JobResult[Any]:
     """Enqueue an extra job for a schedule now, even if it is disabled. Its regular due times do not change.
 
     Args:
@@ -375,7 +380,19 @@ def _build_enqueue_request(row: Schedule, scheduled_for: datetime) -> tuple[Task
         ) from error
 
 
-def _build_schedule_status(row: Any, count: int) -> ScheduleStatus:
+if TYPE_CHECKING:
+
+    class ScheduleStatusRow(Schedule):
+        """A schedule with the extra columns of `SCHEDULE_STATUS`. Times are microseconds since the epoch."""
+
+        now: int
+        next_at: int | None
+        last_at: int | None
+        last_job_state: str | None
+        has_last_job: bool
+
+
+def _build_schedule_status(row: ScheduleStatusRow, count: int) -> ScheduleStatus:
     now = EPOCH + row.now * MICROSECOND
     description = problem = ""
     occurrences: tuple[datetime, ...] = ()

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task
-from ..conf import are_schedules_enabled
+from ..conf import are_schedules_enabled, is_queue_backend
 from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
@@ -481,7 +481,12 @@ class ScheduledTaskCannotBeEnqueued(Exception):
 
 
 def build_schedule_request(
-    schedule: Any, task: Task, occurrence: datetime, *, is_manual: bool = False, needs_workers: bool = True
+    schedule: Schedule | DueSchedule,
+    task: Task,
+    occurrence: datetime,
+    *,
+    is_manual: bool = False,
+    needs_workers: bool = True,
 ) -> EnqueueRequest:
     """Build the request that enqueues the job for one run of a schedule.
 
@@ -493,14 +498,14 @@ def build_schedule_request(
     args, kwargs = get_payload_arguments(payload)
     if schedule.queue:
         task = task.using(queue_name=schedule.queue)
-    backend: Any = task.get_backend()
-    if not (getattr(backend, "has_workers", False) if needs_workers else hasattr(backend, "build_request")):
+    backend = task.get_backend()
+    if not is_queue_backend(backend) or (needs_workers and not backend.has_workers):
         raise InvalidTask(
             f"Cannot schedule {task.name}: its backend, {type(backend).__name__}, has no workers."
         )
     backend.validate_task(task)
     check_task_arguments(task, args, kwargs)
-    request: EnqueueRequest = backend.build_request(task, args, kwargs)
+    request = backend.build_request(task, args, kwargs)
     return request._replace(
         headers=add_schedule_headers(request.headers, schedule.name, occurrence, is_manual=is_manual),
         # Replacing the waiting job of an occurrence would change that job's `scheduled_for`.

@@ -66,6 +66,7 @@ from .sensitive import check_sensitive_arguments, is_payload_sensitive, validate
 from .workflows import Step
 
 if TYPE_CHECKING:
+    from ..backend import PgQueueBackend
     from ..jobs.context import JobContext
     from ..jobs.direct_call import DirectCallContext
     from ..jobs.lease import Lease
@@ -86,17 +87,17 @@ def _allow_patching_methods(cls: type[T]) -> type[T]:
     This is a decorator because a frozen dataclass cannot define `__setattr__()` in its body.
     """
 
-    def raise_unless_attribute_is_method(task: Any, name: str) -> None:
+    def raise_unless_attribute_is_method(task: object, name: str) -> None:
         if not isfunction(getattr(type(task), name, None)):
             raise FrozenInstanceError(
                 f"Cannot change {name!r}, because tasks are immutable. Call using() to get a copy with other options."
             )
 
-    def set_patched_method(task: Any, name: str, value: Any) -> None:
+    def set_patched_method(task: object, name: str, value: Any) -> None:
         raise_unless_attribute_is_method(task, name)
         object.__setattr__(task, name, value)
 
-    def delete_patched_method(task: Any, name: str) -> None:
+    def delete_patched_method(task: object, name: str) -> None:
         raise_unless_attribute_is_method(task, name)
         object.__delattr__(task, name)
 
@@ -374,9 +375,10 @@ class PgTask(Task, Generic[P, R_co]):
 
             add.enqueue_many([(1, 2), {"a": 3, "b": 4}])
         """
-        backend: Any = self.get_backend()
-        results: EnqueuedMany[R_co] = backend.enqueue_many(self, iter_validated_job_arguments(self, calls))
-        return results
+        backend = cast("PgQueueBackend", self.get_backend())
+        return cast(
+            "EnqueuedMany[R_co]", backend.enqueue_many(self, iter_validated_job_arguments(self, calls))
+        )
 
     async def aenqueue_many(self, calls: Iterable[Any]) -> EnqueuedMany[R_co]:
         """Enqueue many jobs from async code, using the thread that holds the caller's database connection.
@@ -664,7 +666,7 @@ JOB_OVERRIDES = (*WORKER_OVERRIDES, "expires", "limit", "on_duplicate")
 _BOUNDS = {"lease": LEASE, "timeout": TIMEOUT, "timeout_grace": TIMEOUT_GRACE, "expires": EXPIRES}
 
 
-def encode_option_overrides(task: Any) -> dict[str, Any] | None:
+def encode_option_overrides(task: Task) -> dict[str, Any] | None:
     """Convert the options set with `task.using()` to JSON values to store in the job's payload.
 
     Return None if there are none. A limit whose key is a function cannot be serialized and is omitted.

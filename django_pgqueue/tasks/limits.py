@@ -6,11 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from math import ceil
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..compat import InvalidTask
-from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, OptionRange
+from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, RATE_COUNT, RATE_PER, IntegerRange
 from .arguments import KeyRule, build_unique_or_limit_key
+
+if TYPE_CHECKING:
+    from .base import PgTask
 
 # The default burst covers this period, so that a worker that checks a limit slightly late loses no starts.
 DEFAULT_BURST_PERIOD = timedelta(milliseconds=50)
@@ -117,7 +120,9 @@ class LimitRule(NamedTuple):
     burst: float | None = None
 
 
-def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitRule | None:
+def get_limit_rule(
+    task: PgTask[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> LimitRule | None:
     """Return the concurrency and rate limit for a job with these arguments, or None if it has none.
 
     Jobs with the same limit key share a limit. The key is the task's import path, followed by the value of
@@ -140,7 +145,7 @@ def get_limit_rule(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
             f"The limit key of {task.name}, {key[:60]!r}…, has {len(key)} characters including the task's path."
             f" The maximum is {MAX_LIMIT_KEY}. Shorten the key, or use limit=Limit(…), which does not add the path."
         )
-    return LimitRule(key, concurrency, rate and rate.per_second, rate and rate.burst)
+    return LimitRule(key, concurrency, rate.per_second if rate else None, rate.burst if rate else None)
 
 
 def check_concurrency_and_rate(concurrency: object, rate: object) -> None:
@@ -173,7 +178,7 @@ def find_conflicting_limits() -> Iterator[tuple[str, str, Limit, Limit]]:
             yield other, path, _SHARED_LIMITS[other], limit
 
 
-def _check_integer(name: str, value: object, bound: OptionRange) -> None:
+def _check_integer(name: str, value: object, bound: IntegerRange) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be an integer, not {value!r:.100}")
     if not bound.contains(value):

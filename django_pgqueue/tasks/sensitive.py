@@ -11,11 +11,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from inspect import Parameter
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ..compat import InvalidTask, Task, get_signature
 from ..serialization import load_json_lenient
 from .arguments import POSITIONAL_KINDS, get_placeholder_names
+
+if TYPE_CHECKING:
+    from .base import PgTask
 
 _KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
@@ -40,7 +43,7 @@ def find_sensitive_arguments(
     """Return the positions and keywords of the arguments in a call that the task declares sensitive."""
     if task is None or not getattr(task, "sensitive_arguments", ()):
         return []
-    return _select_sensitive(task, [*range(len(args)), *kwargs])
+    return _select_sensitive(cast("PgTask[..., Any]", task), [*range(len(args)), *kwargs])
 
 
 def is_payload_sensitive(payload: str) -> bool:
@@ -60,7 +63,7 @@ def validate_sensitive_arguments(names: object) -> tuple[str, ...]:
     return tuple(names)
 
 
-def check_sensitive_arguments(task: Task, **key_rules: object) -> None:
+def check_sensitive_arguments(task: PgTask[..., Any], **key_rules: object) -> None:
     """Raise InvalidTask if a sensitive parameter does not exist, or if a key's template would reveal its value."""
     _select_sensitive(task, ())
     for option, rule in key_rules.items():
@@ -86,7 +89,7 @@ def select_sensitive_arguments(
     return [argument for argument in arguments if any(item.receives(argument) for item in parameters)]
 
 
-def _select_sensitive(task: Any, arguments: Iterable[str | int]) -> list[str | int]:
+def _select_sensitive(task: PgTask[..., Any], arguments: Iterable[str | int]) -> list[str | int]:
     return select_sensitive_arguments(
         task.func, task.sensitive_arguments, arguments, takes_context=task.takes_context
     )

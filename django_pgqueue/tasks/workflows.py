@@ -14,10 +14,11 @@ from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
-from ..conf import BACKEND_PATH
+from ..conf import BACKEND_PATH, is_queue_backend
 from .arguments import check_task_arguments
 
 if TYPE_CHECKING:
+    from ..backend import PgQueueBackend
     from ..jobs.results import WorkflowResults
 
 
@@ -90,16 +91,18 @@ class Workflow:
             InvalidPayload: If an argument cannot be stored as JSON.
         """
         first = next((step for stage in self.stages for step in stage.steps), None)
-        # An empty workflow has no task to select a backend, and the default backend may not support workflows.
-        backend: Any = first.task.get_backend() if first else import_string(BACKEND_PATH)("default", {})
-        if first and not hasattr(backend, "enqueue_workflow"):
+        if first is None:
+            # An empty workflow has no task to select a backend, and the default backend may not support workflows.
+            backend_class: type[PgQueueBackend] = import_string(BACKEND_PATH)
+            return backend_class("default", {}).enqueue_workflow(self)
+        backend = first.task.get_backend()
+        if not is_queue_backend(backend):
             raise InvalidTask(
                 f"{type(backend).__name__} does not support workflows. "
                 f"The BACKEND of {first.task.backend!r} in TASKS must be "
                 "django_pgqueue.backend.PgQueueBackend or, in tests, django_pgqueue.testing.ImmediateBackend"
             )
-        results: WorkflowResults = backend.enqueue_workflow(self)
-        return results
+        return backend.enqueue_workflow(self)
 
     async def aenqueue(self) -> WorkflowResults:
         """Enqueue the workflow from async code, using the thread that holds the caller's database connection.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, cast
 from unittest.mock import ANY
 
 from ..compat import Task, TaskResult, get_signature, is_task
@@ -170,13 +170,13 @@ def _get_option_overrides(task: Task | None) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value != getattr(original_task, name, None)}
 
 
-def _matches_option_overrides(job: Job, task: Any, overrides: dict[str, Any]) -> bool:
+def _matches_option_overrides(job: Job, task: Task, overrides: dict[str, Any]) -> bool:
     for name, value in overrides.items():
         if name in ("run_after", "run_in"):
             if not _matches_run_time(job, value):
                 return False
         elif name in _OPTION_MATCHERS:
-            if not _OPTION_MATCHERS[name](job, task):
+            if not _OPTION_MATCHERS[name](job, cast("PgTask[..., Any]", task)):
                 return False
         elif name in JOB_OVERRIDES:
             if decode_option_overrides(job.payload).get(name) != value:

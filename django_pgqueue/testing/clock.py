@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from heapq import heappop, heappush
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from django.db import connections, transaction
 from django.db.models import F, Max, QuerySet
@@ -250,7 +250,7 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
     return at
 
 
-def check_queue_is_configured(name: Any) -> None:
+def check_queue_is_configured(name: str | None) -> None:
     """Raise ValueError if no backend accepts the queue name, which usually indicates a typo."""
     backend_queues = [get_backend_queues(alias) for alias in backend_aliases()]
     if name is not None and all(backend_queues) and name not in set().union(*backend_queues):

@@ -16,13 +16,14 @@ from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone
 
 from .. import signals
+from ..backend import PgQueueBackend
 from ..compat import TaskResultDoesNotExist, task_backends, task_finished
 from ..conf import Options
 from ..constants import MAX_WORKER_IDS, UNFINISHED_STATES, JobWriteKind, State, Verdict, parse_row_id
@@ -47,6 +48,9 @@ from ..tracebacks import FormattedException
 from ..worker.attempt.executor import JobExecutor
 from .transactions import ignore_existing_constraint_violations
 from .worker import log_outcome_and_send_signals, run_claimed_job
+
+if TYPE_CHECKING:
+    from ..models import Failure, Job
 
 # A job that snoozes until some condition is met would loop forever, because nothing changes between its
 # attempts.
@@ -183,7 +187,7 @@ class InMemoryQueue:
     def enqueue_callback(self, job: InMemoryJob) -> None:
         """Add the `on_failure` callback of a job that has just finished, if the job's state calls for it."""
         if request := decode_failure_callback(job.pk, job.state, json.dumps(job.payload)):
-            backend: Any = task_backends[request.backend]
+            backend = cast(PgQueueBackend, task_backends[request.backend])
             callback = JOBS.add(request, options=backend.conf, using=job.database, parent=job)
             self._unfinished.append(callback)
             self._schedule_job(callback)
@@ -200,8 +204,10 @@ def _report_cancelled_dependent(job: InMemoryJob) -> None:
         JobEndedByQueue(job.pk, job.generation, job.state, job.task, job.queue, job.backend)
     )
     if signals.has_receivers(task_finished):
-        row: Any = job
-        result = task_result_from_job(row, row.failures, InMemoryJobResult)
+        # The in-memory objects have the attributes that are read from the models.
+        result = task_result_from_job(
+            cast("Job", job), cast("list[Failure]", job.failures), InMemoryJobResult
+        )
         signals.send_signal(task_finished, get_signal_sender(job.backend), task_result=result)
 
 

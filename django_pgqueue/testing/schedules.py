@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import cast
 
 from django.db import connections
 
+from ..backend import PgQueueBackend
 from ..compat import Task, TaskResult, is_task, task_backends
 from ..db.routing import get_queue_database, use_database
 from ..jobs.lease import EPOCH
@@ -64,11 +65,11 @@ def fire_schedule(
         request = build_schedule_request(
             row, task, convert_scheduled_time_to_utc(at, rule.zone), needs_workers=False
         )
-    backend: Any = task.get_backend()
+    backend = cast(PgQueueBackend, task.get_backend())  # build_schedule_request() has checked this.
     with collect_and_run_jobs():  # With ImmediateBackend, the job runs when this block exits.
         job = backend._insert_job(request, using)
         send_task_enqueued_for_jobs(backend, [] if job.existing else [job.job_id], using=using)
-    result: TaskResult = backend.get_result(str(job.job_id), using=using)
+    result = backend.get_result(str(job.job_id), using=using)
     return mark_result_as_existing_job(result) if job.existing else result
 
 

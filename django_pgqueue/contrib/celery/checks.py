@@ -40,7 +40,7 @@ LOCKING_PACKAGES = {"celery_once", "celery_singleton"}
 REDIS_PRIORITY_OPTIONS = {"priority_steps", "queue_order_strategy", "sep"}
 
 
-def check_celery_settings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+def check_celery_settings(app_configs: object = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the Celery app's settings. The tasks' own options are checked when a worker starts."""
     try:
         app = get_app()

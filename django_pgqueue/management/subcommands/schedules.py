@@ -127,7 +127,7 @@ class Command(BasePgQueueCommand):
         else:
             at = _parse_scheduled_for(options["scheduled_for"], status)
             by = options["by"] or get_system_user()
-            result: Any = operations.run_schedule(name, by, scheduled_for=at, using=using)
+            result = operations.run_schedule(name, by, scheduled_for=at, using=using)
             if result.existing:
                 self.stdout.write(
                     f"Job {result.id} already has the same unique key. No new job was enqueued."

@@ -112,6 +112,10 @@ class DeclaredSchedules(NamedTuple):
     declarations: list[ScheduleDeclaration]
 
 
+MessageToChild = Lifecycle | JobControl | RunJob | SendSignals
+MessageToParent = Lifecycle | JobUpdate | JobEnded | SignalsSent | UnknownTask | DeclaredSchedules
+
+
 class MessageChannel:
     """One end of a socket that carries pickled messages between the parent and a child process.
 
@@ -136,11 +140,11 @@ class MessageChannel:
         poll.register(self._socket, select.POLLIN)
         return bool(poll.poll(seconds * 1000))
 
-    def send(self, message: Any) -> None:
+    def send(self, message: MessageToChild | MessageToParent) -> None:
         """Send a message, blocking while the socket buffer is full. Raise OSError if the other end is closed."""
         self._socket.sendall(_encode(message))
 
-    def send_without_blocking(self, message: Any) -> None:
+    def send_without_blocking(self, message: MessageToChild | MessageToParent) -> None:
         """Send as much of a message as the socket accepts. Call `flush()` to send the rest."""
         self._unsent += _encode(message)
         self.flush()
@@ -195,6 +199,6 @@ class MessageChannel:
             self._socket.close()
 
 
-def _encode(message: Any) -> bytes:
+def _encode(message: MessageToChild | MessageToParent) -> bytes:
     payload = pickle.dumps(message)
     return _LENGTH.pack(len(payload)) + payload
