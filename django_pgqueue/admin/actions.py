@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import takewhile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -34,6 +34,14 @@ from ..operations.jobs import JOB_RUNNING, delete_in_batches
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
 from .confirmation import get_confirmed_job_generations
+from .page_state import get_page_state
+
+if TYPE_CHECKING:
+    from django_stubs_ext import StrOrPromise
+
+    from .base import ReadOnlyAdmin
+    from .job_list import JobChangeList
+    from .jobs import JobAdmin
 
 # Web servers commonly time out after 30 seconds. Stop earlier and report the unprocessed jobs.
 REQUEST_TIME_LIMIT = timedelta(seconds=20)
@@ -50,8 +58,8 @@ class JobAction:
     """
 
     name: str
-    label: Any
-    question: Any
+    label: StrOrPromise
+    question: StrOrPromise
     operation: JobOperation
 
 
@@ -103,25 +111,27 @@ JOB_ACTIONS = {
 
 
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
-def retry_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def retry_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected finished jobs ready to run again."""
     return _run_action_on_selected_jobs(job_admin, request, RETRY, "retry_jobs")
 
 
 @admin.action(permissions=["run_now"], description=gettext_lazy("Run selected scheduled jobs now"))
-def run_jobs_now(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def run_jobs_now(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Make the selected scheduled jobs ready immediately."""
     return _run_action_on_selected_jobs(job_admin, request, RUN_NOW, "run_jobs_now")
 
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
-def cancel_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def cancel_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Cancel the selected waiting jobs, and request cancellation of the running ones."""
     return _run_action_on_selected_jobs(job_admin, request, CANCEL, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
-def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def reschedule_jobs(
+    job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]
+) -> HttpResponse | None:
     """Prompt for a time and reschedule the selected waiting jobs."""
     return _run_action_on_selected_jobs(job_admin, request, RESCHEDULE, "reschedule_jobs")
 
@@ -129,13 +139,13 @@ def reschedule_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any
 @admin.action(
     permissions=["move"], description=gettext_lazy("Move selected jobs to another queue or priority")
 )
-def move_jobs(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def move_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a new queue or priority and apply it to the selected waiting jobs."""
     return _run_action_on_selected_jobs(job_admin, request, MOVE, "move_jobs")
 
 
 @admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
-def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def revoke_leases(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Take the selected running jobs away from their workers and make the jobs ready again.
 
     The previous workers can no longer record results for these jobs.
@@ -144,7 +154,9 @@ def revoke_leases(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any])
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
-def delete_selected(job_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def delete_selected(
+    job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]
+) -> HttpResponse | None:
     """Delete the selected jobs in batches after confirmation.
 
     This replaces Django's built-in action, whose confirmation page lists every row.
@@ -184,7 +196,7 @@ def perform_job_action(
 
 
 def job_action_button_view(
-    job_admin: Any, request: HttpRequest, job_id: int, *, job_action: JobAction
+    job_admin: JobAdmin, request: HttpRequest, job_id: int, *, job_action: JobAction
 ) -> HttpResponse:
     """Handle the POST request from an action button on a job's detail page."""
     if request.method != "POST":
@@ -199,7 +211,7 @@ def job_action_button_view(
 
 
 def _run_action_on_selected_jobs(
-    job_admin: Any, request: HttpRequest, job_action: JobAction, action: str
+    job_admin: JobAdmin, request: HttpRequest, job_action: JobAction, action: str
 ) -> HttpResponse | None:
     ids = get_selected_job_ids(request, job_admin.get_queryset(request))
     return _confirm_and_perform_job_action(
@@ -208,7 +220,7 @@ def _run_action_on_selected_jobs(
 
 
 def render_job_confirmation(
-    model_admin: Any,
+    model_admin: ReadOnlyAdmin,
     request: HttpRequest,
     job_action: JobAction,
     ids: list[int],
@@ -246,7 +258,7 @@ def render_job_confirmation(
 
 
 def _confirm_and_perform_job_action(
-    job_admin: Any,
+    job_admin: JobAdmin,
     request: HttpRequest,
     job_action: JobAction,
     ids: list[int],
@@ -291,14 +303,16 @@ def _confirm_and_perform_job_action(
     return None
 
 
-def get_job_list(request: HttpRequest) -> Any:
+def get_job_list(request: HttpRequest) -> JobChangeList:
     """Return the `JobChangeList` from which the user chose an action."""
-    return request.pgqueue_job_list  # type: ignore[attr-defined]
+    job_list = get_page_state(request).job_list
+    assert job_list is not None  # Django loads the list before it runs an action.
+    return job_list
 
 
 def _describe_selection(request: HttpRequest) -> list[str]:
     """Return the conditions that the jobs selected in the list meet, in words."""
-    filters: list[str] = get_job_list(request).describe_filters()
+    filters = get_job_list(request).describe_filters()
     if confirmation.is_select_all_requested(request):
         return filters or [_("None: all jobs are selected")]
     return [*filters, _("Only the rows that you selected")]
@@ -314,7 +328,7 @@ def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any]) -> list[i
         confirmed = get_confirmed_job_generations(request)
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request):
-        return sorted(get_job_list(request).all_ids)
+        return sorted(get_job_list(request).all_ids or ())
     checked_ids = {parse_row_id(value.strip()) for value in request.POST.getlist(ACTION_CHECKBOX_NAME)} - {
         None
     }
@@ -413,7 +427,7 @@ def show_action_result_messages(
 
 
 def confirm_deletion(
-    job_admin: Any, request: HttpRequest, ids: list[int], *, back_url: str, action: str = ""
+    job_admin: JobAdmin, request: HttpRequest, ids: list[int], *, back_url: str, action: str = ""
 ) -> HttpResponse:
     """Ask whether to delete the jobs that are not running. If there are none, say so and redirect to `back_url`."""
     jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
@@ -456,7 +470,7 @@ def confirm_deletion(
     )
 
 
-def delete_jobs(job_admin: Any, request: HttpRequest, ids: list[int]) -> dict[int, OperationResult]:
+def delete_jobs(job_admin: JobAdmin, request: HttpRequest, ids: list[int]) -> dict[int, OperationResult]:
     """Delete jobs until the time limit, record them in the admin's log, and return the results by job ID."""
     deadline = time.monotonic() + REQUEST_TIME_LIMIT.total_seconds()
     reason = gettext_noop("not processed within the time limit; run the action again")

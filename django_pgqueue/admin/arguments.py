@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Case, DateTimeField, Func, TextField, When
 from django.db.models.functions import Coalesce, Now
@@ -14,6 +14,9 @@ from django.utils.translation import gettext as _
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
 from ..monitoring.arguments import JobValueReader
 from .display import truncate
+
+if TYPE_CHECKING:
+    from .rows import JobRow
 
 MAX_ARGUMENT_CHARS = 60
 
@@ -40,7 +43,7 @@ def build_listed_payload_expression(max_size: int, time_limit: timedelta) -> Coa
     return Coalesce(build_payload_text_expression(max_size), Case(When(has_time, then=text_if_sensitive)))
 
 
-def format_listed_arguments(job: Any, reader: JobValueReader) -> str:
+def format_listed_arguments(job: JobRow, reader: JobValueReader) -> str:
     """Format the arguments of a job that has the job list's `payload_text` annotation."""
     if job.payload_text is None:
         return _("The arguments are too large to list.")

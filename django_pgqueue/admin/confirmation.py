@@ -8,12 +8,14 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from django import forms
+from django.contrib.admin import AdminSite
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IS_POPUP_VAR
 from django.core import signing
 from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
+from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
@@ -150,11 +152,11 @@ def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
 
 
 def render_confirmation_page(
-    model_admin: Any,
+    model_admin: ReadOnlyAdmin,
     request: HttpRequest,
     ids: Sequence[Any],
     *,
-    title: Any,
+    title: str | Promise,
     question: str,
     action: str,
     back_url: str,
@@ -214,7 +216,7 @@ def _format_counts(counts: Counter[str], rest_label: str) -> list[tuple[str, str
     return [(name, format_number(count)) for name, count in rows]
 
 
-def _fetch_sample_jobs(site: Any, request: HttpRequest, ids: Sequence[int]) -> list[dict[str, Any]]:
+def _fetch_sample_jobs(site: AdminSite, request: HttpRequest, ids: Sequence[int]) -> list[dict[str, Any]]:
     """Describe a few jobs from all parts of the selection, as the site's job admin would show them to this user."""
     job_admin = site.get_model_admin(Job) if site.is_registered(Job) else None
     if not (isinstance(job_admin, ReadOnlyAdmin) and job_admin.has_view_permission(request) and ids):

@@ -11,6 +11,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.db import DatabaseError
+from django.db.models import Model
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path, reverse
 from django.utils.translation import gettext as _
@@ -22,8 +23,8 @@ from ..formatting import format_duration
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
-from ..monitoring.health import Problem, QueueHealth, QueueOverview
-from ..monitoring.overview import HOUR, Overview, overview
+from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
+from ..monitoring.overview import Overview, overview
 from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.status import (
     MAX_LISTED_WORKERS,
@@ -65,12 +66,14 @@ class DashboardAdmin(ReadOnlyAdmin):
         view = self.admin_site.admin_view(self.changelist_view)
         return [path("", view, name="django_pgqueue_dashboard_changelist")]
 
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
         """Redirect to the app's index page, which shows the dashboard."""
         url = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
         return HttpResponseRedirect(add_database_to_url(url, get_page_database(request)))
 
-    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Show the menu entry to users who can view any part of the dashboard."""
         return any(display.has_view_permission(request, model) for model in DISPLAYED_MODELS)
 

@@ -21,6 +21,7 @@ from django.utils.translation import gettext as _
 
 from ..db.errors import first_line_of_error
 from ..db.routing import get_database_from_routers, iter_queue_databases, use_database
+from .page_state import get_page_state
 
 DATABASE_PARAM = "database"
 # The parameter in which Django's admin preserves a list's filters on other pages.
@@ -29,7 +30,7 @@ PRESERVED_FILTERS_PARAM = "_changelist_filters"
 
 def get_page_database(request: HttpRequest) -> str | None:
     """Return the alias of the database that the requested page shows, or None if the queue has only one."""
-    return getattr(request, "pgqueue_database", None)
+    return get_page_state(request).database
 
 
 def select_page_database(request: HttpRequest) -> str | None:
@@ -43,7 +44,7 @@ def select_page_database(request: HttpRequest) -> str | None:
     alias = _get_database_from_query(request.GET) or _get_default_database(aliases)
     if alias not in aliases:
         raise Http404(f"{alias[:50]!r} is not one of the queue's databases")
-    request.pgqueue_database = alias  # type: ignore[attr-defined]
+    get_page_state(request).database = alias
     return alias
 
 

@@ -1,8 +1,7 @@
 """Render values for the admin's list columns and detail pages. All text from the database is escaped.
 
-Rows are annotated with `clock`, the database time of the query. Jobs also have `last_worker` and, in lists,
-`rejected_completions`. Django passes no request to a column, so this module tracks the current request and admin
-site.
+Django passes no request to a column, so this module tracks the current request and admin site. `rows.py` lists the
+attributes that the rows have besides their fields.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import datetime
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.contrib.admin.utils import quote, unquote
 from django.core.signals import request_finished
-from django.db.models import Case, F, Model, When
+from django.db.models import Case, DateTimeField, F, Model, TextChoices, When
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, URLPattern, reverse
 from django.utils import timezone
@@ -29,9 +28,13 @@ from django.utils.translation import gettext_lazy
 from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
 from ..formatting import clamp_datetime_for_display, format_duration
 from ..jobs.progress import get_job_progress
+from ..models import Event, Failure, Job, Rejection, Schedule
 from ..monitoring import history
 from ..monitoring.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
 from .databases import DATABASE_PARAM, get_page_database
+
+if TYPE_CHECKING:
+    from .rows import HistoryRecordRow, JobRow
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -41,7 +44,7 @@ MAX_WORKER_NAME_CHARS = 40
 _request: ContextVar[HttpRequest | None] = ContextVar("pgqueue_admin_request", default=None)
 
 
-def render_badge(value: str, choices: Any, *, variant: str = "") -> str:
+def render_badge(value: str, choices: type[TextChoices], *, variant: str = "") -> str:
     """Render the label of a choice, such as a job state, as a colored HTML badge.
 
     A value that is not in `choices`, for example one written by a newer release, is displayed unchanged.
@@ -108,19 +111,20 @@ def _format_precise_timestamp(at: datetime) -> str:
     return f"{at.replace(tzinfo=None).isoformat(sep=' ', timespec='milliseconds')} {at.tzname()}"
 
 
-def build_timestamp_field(model: type[Model], name: str) -> Callable[[Any], str]:
+def build_timestamp_field(model: type[Model], name: str) -> Callable[[Model], str]:
     """Return a read-only admin field that shows a datetime field, with milliseconds in its tooltip."""
 
-    def render_field(row: Any) -> str:
+    def render_field(row: Model) -> str:
         at = getattr(row, name)
         return EMPTY_VALUE if at is None else render_time_element(at, history.format_timestamp(at))
 
     render_field.__name__ = name
-    field: Any = model._meta.get_field(name)
+    field = model._meta.get_field(name)
+    assert isinstance(field, DateTimeField)
     return admin.display(description=field.verbose_name)(render_field)
 
 
-def build_timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Any], str], ...]:
+def build_timestamp_fields(model: type[Model], *names: str) -> tuple[Callable[[Model], str], ...]:
     """Return read-only admin fields for the named datetime fields, to be displayed side by side."""
     return tuple(build_timestamp_field(model, name) for name in names)
 
@@ -137,25 +141,25 @@ def render_worker_name(name: str | None, *, url: str = "") -> str:
 
 
 @admin.display(description=gettext_lazy("id"))
-def row_id(row: Any) -> str:
+def row_id(row: Model) -> str:
     """Show the primary key without thousands separators."""
     return str(row.pk)
 
 
 @admin.display(description=gettext_lazy("generation"), ordering="-generation")
-def generation(row: Any) -> str:
+def generation(row: Job | Event | Failure | Rejection) -> str:
     """Show the generation, a counter that increases each time the job is claimed."""
     return str(row.generation)
 
 
 @admin.display(description=gettext_lazy("worker"))
-def worker(row: Any) -> str:
+def worker(row: Failure | Rejection) -> str:
     """Show the worker's name in the admin for a `Failure` or `Rejection` record."""
     return render_worker_name(row.worker)
 
 
 @admin.display(description=gettext_lazy("job"))
-def job_link(row: Any) -> str:
+def job_link(row: HistoryRecordRow) -> str:
     """Show the job ID as a link, or mark it as deleted if the job no longer exists."""
     if not row.has_job:
         return format_html("{} ({})", str(row.job_id), _("deleted"))
@@ -163,7 +167,7 @@ def job_link(row: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("time"))
-def created_ago(row: Any) -> str:
+def created_ago(row: HistoryRecordRow) -> str:
     """Show how long ago the row was created, according to the database clock."""
     return render_time_element(
         row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)}
@@ -171,7 +175,7 @@ def created_ago(row: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("task"))
-def task_name_and_module(job: Any) -> str:
+def task_name_and_module(job: Job | Schedule) -> str:
     """Show the task's function name and module path, allowing line breaks in long paths."""
     *modules, name = job.task.split(".")
     html = format_html('<span title="{}">{}</span>', job.task, name)
@@ -182,7 +186,7 @@ def task_name_and_module(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("state"))
-def state(job: Any) -> str:
+def state(job: JobRow) -> str:
     """Show the job's state. For a running job, add its progress and any cancellation request."""
     html = _render_state_badge(job.shown_state)
     if job.state != State.RUNNING:
@@ -198,14 +202,14 @@ def state(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("progress"))
-def job_progress(job: Any) -> str:
+def job_progress(job: JobRow) -> str:
     """Show the progress percentage and note that the job's latest attempt reported."""
     reported = get_job_progress(job)
     return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
 
 
 @admin.display(description=gettext_lazy("queue"))
-def queue(job: Any) -> str:
+def queue(job: JobRow) -> str:
     """Show the queue name, marked as paused if the job is waiting in a paused queue."""
     if not (job.is_queue_paused and job.state in WAITING_STATES):
         return str(job.queue)
@@ -213,8 +217,9 @@ def queue(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("age"))
-def age(job: Any) -> str:
+def age(job: JobRow) -> str:
     """Show how long the job has been waiting or running, or how long ago it finished."""
+    since: datetime | None
     if job.state in WAITING_STATES:
         since, phrase = job.run_after, _("waiting %(age)s")
         if since and since > job.clock:
@@ -235,7 +240,7 @@ DURATION = Case(
 
 
 @admin.display(description=gettext_lazy("duration"), ordering=DURATION.desc(nulls_last=True))
-def duration(job: Any) -> str:
+def duration(job: JobRow) -> str:
     """Show the time from the claim of a running or finished job's last attempt until its end, or until now."""
     end = job.clock if job.state == State.RUNNING else job.finished_at
     # A job that was cancelled while it waited for a retry has no record of when its last attempt ended.
@@ -245,7 +250,7 @@ def duration(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("attempts"))
-def attempts(job: Any) -> str:
+def attempts(job: JobRow) -> str:
     """Show the number of attempts used and the maximum allowed, or an integration's own attempt number."""
     if isinstance(job.external_attempt, int):
         return _("attempt %(number)s") % {"number": job.external_attempt}
@@ -256,7 +261,7 @@ def attempts(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("lease"))
-def lease_time_left(job: Any) -> str:
+def lease_time_left(job: JobRow) -> str:
     """Show the time left on the lease or since its expiry, according to the database clock."""
     if job.lease_until is None:
         return EMPTY_VALUE
@@ -270,7 +275,7 @@ def lease_time_left(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("worker"))
-def last_worker(job: Any) -> str:
+def last_worker(job: JobRow) -> str:
     """Show the worker that last claimed the job, as a link if the worker is still registered."""
     return render_worker_name(
         job.last_worker, url=admin_url("worker_change", job.last_worker) if job.has_worker else ""
@@ -278,7 +283,7 @@ def last_worker(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("rejected completions"))
-def rejected_completions(job: Any) -> str:
+def rejected_completions(job: JobRow) -> str:
     """Show how often a worker's result for this job was rejected because it had lost the job.
 
     A nonzero count links to the list of those rejections.
@@ -335,7 +340,9 @@ def clear_current_request(**signal: Any) -> None:
 request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.admin.display")
 
 
-def add_request_tracking_and_id_check(pattern: Any, site: str, *, is_valid_pk: Callable[[str], bool]) -> Any:
+def add_request_tracking_and_id_check(
+    pattern: URLPattern, site: str, *, is_valid_pk: Callable[[str], bool]
+) -> URLPattern:
     """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
     if isinstance(pattern, URLPattern):
         pattern.callback = _track_request_and_check_ids(pattern.callback, site, is_valid_pk)

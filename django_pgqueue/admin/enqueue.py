@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from inspect import Signature, getdoc
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import messages
@@ -29,6 +29,9 @@ from ..operations.enqueue import (
 from ..redaction import REDACTED
 from ..tasks.arguments import POSITIONAL_KINDS, get_task_signature
 from .databases import add_database_to_url, get_page_database
+
+if TYPE_CHECKING:
+    from .jobs import JobAdmin
 
 _TEXTAREA_ATTRS = {"dir": "ltr", "spellcheck": "false", "autocomplete": "off"}
 
@@ -71,7 +74,7 @@ def has_enqueue_permission(request: HttpRequest) -> bool:
 
 @sensitive_post_parameters("args", "kwargs")
 @sensitive_variables()
-def enqueue_view(request: HttpRequest, *, job_admin: Any) -> HttpResponse:
+def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
     """Show and handle the form for the task in the query string."""
     if not has_enqueue_permission(request):
         raise PermissionDenied
@@ -124,7 +127,7 @@ def _format_signature(task: Task, redact: Callable[[Any], Any]) -> str:
     return f"{task.name}{Signature(parameters)}"
 
 
-def _report_result(job_admin: Any, request: HttpRequest, result: EnqueueResult) -> HttpResponse:
+def _report_result(job_admin: JobAdmin, request: HttpRequest, result: EnqueueResult) -> HttpResponse:
     """Record the action in the admin's history, and redirect to the job if the user may view it."""
     if result.outcome != "duplicate":
         log = job_admin.log_addition if result.outcome == "enqueued" else job_admin.log_change

@@ -19,25 +19,25 @@ MAX_NOTE_CHARS = 200
 
 
 @admin.display(description=_("kind"))
-def event_kind_badge(event: Any) -> str:
+def event_kind_badge(event: Event) -> str:
     """Show the kind of event as a badge."""
     return display.render_badge(event.kind, EventKind, variant="plain")
 
 
 @admin.display(description=_("actor"))
-def event_actor(event: Any) -> str:
+def event_actor(event: Event) -> str:
     """Show the worker or user that caused the event."""
     return display.render_worker_name(event.actor)
 
 
 @admin.display(description=_("note"))
-def truncated_note(event: Any) -> str:
+def truncated_note(event: Event) -> str:
     """Show the event's note, truncated for the change list."""
     return display.truncate(event.note, MAX_NOTE_CHARS) or display.EMPTY_VALUE
 
 
 @admin.display(description=_("note"))
-def full_note(event: Any) -> str:
+def full_note(event: Event) -> str:
     """Show the event's full note as preformatted text."""
     return format_html('<pre class="pgqueue-pre">{}</pre>', event.note) if event.note else display.EMPTY_VALUE
 
@@ -48,7 +48,7 @@ class EventKindFilter(ChoiceFilter):
     title = _("kind")
     parameter_name = "kind"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the event kinds as filter choices."""
         return list(EventKind.choices)
 

@@ -22,6 +22,7 @@ from ..jobs.claim import READY_QUEUES
 from ..models import Worker
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.status import get_configured_queue_names
+from .page_state import get_page_state
 
 BEFORE_PARAM = "before"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
@@ -42,7 +43,7 @@ class ChoiceFilter(admin.SimpleListFilter):
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Filter by the selected value. A NUL character raises `IncorrectLookupParameters`."""
-        value: Any = self.value()
+        value = self.value()
         if value and "\x00" in value:
             raise IncorrectLookupParameters(
                 f"The value of the filter {self.parameter_name!r} contains a NUL character"
@@ -75,17 +76,17 @@ class RecentValuesFilter(ChoiceFilter):
         """Return True, because the page's rows can add choices."""
         return True
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return the recent values. They are kept on the request, because tabs and actions rebuild the filters."""
-        cache = vars(request).setdefault("pgqueue_filter_values", {})
+        cache = get_page_state(request).filter_values
         if self.parameter_name not in cache:
             cache[self.parameter_name] = sorted(filter(None, self.values(request, model_admin)))
         return [(value, value) for value in cache[self.parameter_name][:MAX_CHOICES]]
 
-    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
+    def values(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> set[str]:
         """Return the filtered field's distinct values in the newest rows."""
         newest = model_admin.get_queryset(request).order_by("-pk")
-        return set(newest.values_list(self.column or self.parameter_name, flat=True)[:SAMPLED_ROWS])
+        return set(newest.values_list(self.column or str(self.parameter_name), flat=True)[:SAMPLED_ROWS])
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
         """Add the selected value and the values on the page to the choices."""
@@ -108,7 +109,7 @@ class CreationTimeFilter(ChoiceFilter):
     title = _("time")
     parameter_name = "over"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the time periods as filter choices."""
         return [(name, text) for name, (_span, text) in PERIODS.items()]
 
@@ -137,7 +138,7 @@ class IdFilter(ChoiceFilter):
             )
         return pk
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return the ID from the query string as the only choice."""
         value = self.value()
         return [] if value is None else [(value, f"#{value}")]
@@ -187,7 +188,7 @@ class StateFilter(ChoiceFilter):
     expired = "expired"
     unfinished = "unfinished"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the job states and the extra choices."""
         return [
             *State.choices,
@@ -213,7 +214,7 @@ class QueueFilter(RecentValuesFilter):
     title = _("queue")
     parameter_name = "queue"
 
-    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
+    def values(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> set[str]:
         """Return the queue names that appear in the `TASKS` setting, in recent jobs or in ready jobs."""
         return (
             super().values(request, model_admin)
@@ -236,7 +237,7 @@ class LimitKeyFilter(ChoiceFilter):
     title = _("limit")
     parameter_name = "limit_key"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return the selected limit key as the only choice."""
         value = self.value()
         return [(value, value)] if value else []
@@ -273,7 +274,7 @@ class LastWorkerFilter(WorkerFilter):
 
     column = "last_worker"
 
-    def values(self, request: HttpRequest, model_admin: Any) -> set[str]:
+    def values(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> set[str]:
         """Add the registered workers, because the newest jobs of a backlog have not been claimed yet."""
         workers = Worker.objects.using(get_queue_database()).values_list("pk", flat=True)
         return super().values(request, model_admin) | set(workers)
@@ -290,7 +291,7 @@ class JobAgeFilter(ChoiceFilter):
         default="finished_at",
     )
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return two filter choices for each time period, such as "up to 1 hour" and "over 1 hour"."""
         younger = [
             (name, gettext("up to %(time)s") % {"time": text}) for name, (_span, text) in PERIODS.items()
@@ -319,7 +320,7 @@ class ClaimedMoreThanOnceFilter(ChoiceFilter):
     title = _("claimed")
     parameter_name = "ran"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the single choice, "more than once"."""
         return [("more-than-once", _("more than once"))]
 

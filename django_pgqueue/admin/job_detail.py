@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from django.contrib import admin
 from django.db import connections
@@ -41,6 +41,9 @@ from .arguments import JsonTextIfShort, format_value
 from .changelist import format_number
 from .display import EMPTY_VALUE, admin_url, render_link, truncate
 
+if TYPE_CHECKING:
+    from .rows import JobRow
+
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024
 MAX_DISPLAY_CHARS = 20_000
@@ -61,7 +64,7 @@ class JobJsonSection:
     url: str
 
 
-def build_job_page_context(job: Any, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
+def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the template context with the job's history, arguments, result and dependencies.
 
     The context is empty if the job was deleted while the page was loading.
@@ -140,7 +143,7 @@ def _get_history_link_labels() -> dict[str, str]:
     return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
-def get_available_job_actions(job: Any, *, retry_refusal: object) -> list[actions.JobAction]:
+def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:
@@ -183,7 +186,7 @@ def _select_json(column: str) -> F | HideSensitiveArguments:
     return HideSensitiveArguments(column) if column == "payload" else F(column)
 
 
-def _build_json_section(job: Any, column: str, title: str, redact: Callable[[Any], Any]) -> JobJsonSection:
+def _build_json_section(job: Job, column: str, title: str, redact: Callable[[Any], Any]) -> JobJsonSection:
     size = getattr(job, f"{column}_size")
     url = admin_url("job_download", job.pk, column)
     if size > MAX_DISPLAY_BYTES:
@@ -231,7 +234,7 @@ def _format_redacted_json(
 
 
 @admin.display(description=gettext_lazy("limit"))
-def limit_key_link(job: Any) -> str:
+def limit_key_link(job: Job) -> str:
     """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
     if job.limit_key is None:
         return EMPTY_VALUE
@@ -239,7 +242,7 @@ def limit_key_link(job: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("unique key"))
-def unique_key(job: Any) -> str:
+def unique_key(job: Job) -> str:
     """Show the job's unique key, which prevents duplicate jobs from being enqueued.
 
     If this job is finished and an unfinished job now uses the same key, link to that job, because it prevents
@@ -258,12 +261,12 @@ def unique_key(job: Any) -> str:
     return format_html("{}</span>", html)
 
 
-def _find_other_job_with_unique_key(job: Any) -> int | None:
+def _find_other_job_with_unique_key(job: Job) -> int | None:
     """Return the ID of an unfinished job with the same task and unique key as this finished job.
 
     Return None if there is no such job, or if `job` is not finished.
     """
-    if job.state not in FINISHED_STATES:
+    if job.unique_key is None or job.state not in FINISHED_STATES:
         return None
     others = Job.objects.using(get_queue_database()).with_unique_key(job.task, job.unique_key)
     holder_id: int | None = others.values_list("pk", flat=True).first()

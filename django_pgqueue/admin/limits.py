@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
-from django.db.models import Q, QuerySet
+from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -21,7 +21,7 @@ from ..models import LimitState
 from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
 from ..monitoring.stalls import fetch_stalled_limits
-from ..monitoring.status import LimitStatus, fetch_limit_settings, format_limit_rule, limit_status
+from ..monitoring.status import fetch_limit_settings, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
@@ -30,16 +30,19 @@ from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
+if TYPE_CHECKING:
+    from .rows import LimitRow
+
 
 @admin.display(description=gettext_lazy("key"))
-def limit_key(limit: Any) -> str:
+def limit_key(limit: LimitRow) -> str:
     """Show the key that identifies a concurrency or rate limit, wrapping long keys across lines."""
     return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
 
 
-def _classify_limit(limit: Any) -> tuple[str, str, str]:
+def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     """Return the variant and the label of the limit's badge, and a sentence that explains its state."""
-    status: LimitStatus = limit.status
+    status = limit.status
     if limit.stall is not None:
         return "failed", _("stalled"), describe_stalled_limit(limit.stall)
     if status.concurrency == 0:
@@ -55,20 +58,20 @@ def _classify_limit(limit: Any) -> tuple[str, str, str]:
 
 
 @admin.display(description=gettext_lazy("state"))
-def limit_state(limit: Any) -> str:
+def limit_state(limit: LimitRow) -> str:
     """Show whether the limit is idle, busy, reached, paused or, as the dashboard reports it, stalled."""
     variant, label, _sentence = _classify_limit(limit)
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
 @admin.display(description=gettext_lazy("active jobs"))
-def active_job_count(limit: Any) -> str:
+def active_job_count(limit: LimitRow) -> str:
     """Show the number of ready and running jobs that count towards the limit."""
     return str(limit.active)
 
 
 @admin.display(description=gettext_lazy("blocked"))
-def blocked_job_count(limit: Any) -> str:
+def blocked_job_count(limit: LimitRow) -> str:
     """Show the number of jobs blocked by the limit, as a link to those jobs."""
     if limit.blocked.value == 0:
         return "0"
@@ -77,13 +80,13 @@ def blocked_job_count(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("effective limit"))
-def effective_limit(limit: Any) -> str:
+def effective_limit(limit: LimitRow) -> str:
     """Show the concurrency and rate that currently apply, including overrides."""
     return limit.status.rule or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("declared limit"))
-def declared_limit(limit: Any) -> str:
+def declared_limit(limit: LimitRow) -> str:
     """Show the concurrency and rate limit as declared in code, ignoring manual overrides.
 
     The values come from the newest job that uses the limit.
@@ -92,7 +95,7 @@ def declared_limit(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("overridden by"))
-def overridden_by(limit: Any) -> str:
+def overridden_by(limit: LimitRow) -> str:
     """Show who last overrode the limit's values or removed the override, and when."""
     if limit.set_at is None:
         return display.EMPTY_VALUE
@@ -102,7 +105,7 @@ def overridden_by(limit: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("next start allowed"))
-def time_until_next_allowed_start(limit: Any) -> str:
+def time_until_next_allowed_start(limit: LimitRow) -> str:
     """Show the time until the rate limit allows another job to start."""
     due = limit.status.next_token_in
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
@@ -114,7 +117,7 @@ class HasOverrideFilter(ChoiceFilter):
     title = gettext_lazy("overrides")
     parameter_name = "numbers"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the single choice, "overridden"."""
         return [("set", _("overridden"))]
 
@@ -194,11 +197,11 @@ class LimitAdmin(StatusPageAdmin):
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [(gettext_lazy("Overrides"), {"fields": LimitState.OVERRIDE_FIELDS})]
 
-    def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
+    def get_readonly_fields(self, request: HttpRequest, obj: Model | None = None) -> Any:
         """Return no fields, because the form contains only the overrides."""
         return ()
 
-    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+    def build_status_page(self, request: HttpRequest, obj: LimitRow) -> StatusPage:
         """Return the limit's state and details."""
         counts = [active_job_count, blocked_job_count, time_until_next_allowed_start]
         return StatusPage(
@@ -209,7 +212,7 @@ class LimitAdmin(StatusPageAdmin):
             details=render_details(obj, [*counts, effective_limit, declared_limit, overridden_by]),
         )
 
-    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Whether the user may change limits."""
         return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
@@ -217,16 +220,20 @@ class LimitAdmin(StatusPageAdmin):
         """Return the change list class that sorts by blocked jobs."""
         return LimitChangeList
 
-    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[LimitRow]:
         """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
         return _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
 
-    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
+    def get_object(
+        self, request: HttpRequest, object_id: str, from_field: str | None = None
+    ) -> LimitRow | None:
         """Return the limit with its status attached, or None if it does not exist."""
         limit = super().get_object(request, object_id, from_field)
         return limit and _attach_status_to_limits([limit])[0]
 
-    def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
+    def save_model(
+        self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
+    ) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
         changes = {name: form.cleaned_data[name] for name in form.changed_data}
         if (
@@ -239,7 +246,7 @@ class LimitAdmin(StatusPageAdmin):
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
-def _attach_status_to_limits(limits: list[Any]) -> list[Any]:
+def _attach_status_to_limits(limits: list[LimitRow]) -> list[LimitRow]:
     keys, using = [limit.key for limit in limits], get_queue_database()
     counted, stalled = [], []
     with give_up_on_slow_count(using):

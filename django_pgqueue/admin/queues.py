@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -14,7 +14,7 @@ from django.contrib.admin.utils import unquote
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import Exists, Model, OuterRef, Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.urls import URLPattern, path
 from django.utils.html import format_html
@@ -36,6 +36,9 @@ from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
+if TYPE_CHECKING:
+    from .rows import QueueRow
+
 # An annotation for Job querysets.
 JOB_QUEUE_IS_PAUSED = Exists(
     Queue.objects.filter(HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
@@ -51,7 +54,7 @@ BADGE_VARIANTS = {
 
 
 @admin.display(description=gettext_lazy("queue"))
-def queue_display_name(queue: Any) -> str:
+def queue_display_name(queue: Queue | QueueStatus) -> str:
     """Show the queue name, or a descriptive label for the wildcard `*`."""
     return _("all queues") if queue.name == ALL_QUEUES else str(queue.name)
 
@@ -67,24 +70,24 @@ def _get_health_reason(queue: QueueOverview) -> str:
 
 
 @admin.display(description=gettext_lazy("state"))
-def queue_state(queue: Any) -> str:
+def queue_state(queue: QueueRow) -> str:
     """Show the queue's health, as the dashboard does, and the reason for it."""
     badge, reason = _render_health_badge(queue.overview), _get_health_reason(queue.overview)
     return format_html('{} <span class="pgqueue-quiet">{}</span>', badge, display.truncate(reason, 200))
 
 
 @admin.display(description=gettext_lazy("concurrency limit"))
-def concurrency_limit(queue: Any) -> str:
+def concurrency_limit(queue: QueueRow) -> str:
     """Show the maximum number of the queue's jobs that can run concurrently across all workers."""
-    return str(queue.status.concurrency or display.EMPTY_VALUE)
+    return str(queue.overview.status.concurrency or display.EMPTY_VALUE)
 
 
-def _build_job_count_column(job_state: State) -> Any:
+def _build_job_count_column(job_state: State) -> Callable[[QueueRow], str]:
     @admin.display(description=job_state.label)
-    def render_count(queue: Any) -> str:
+    def render_count(queue: QueueRow) -> str:
         if queue.name == ALL_QUEUES:
             return ""
-        count = format_job_count([queue.status], job_state.value)
+        count = format_job_count([queue.overview.status], job_state.value)
         url = display.admin_url("job_changelist", queue=queue.name, state=job_state.value)
         return count if count == "0" else display.render_link(url, count, css_class="pgqueue-count")
 
@@ -114,26 +117,26 @@ def _build_statistics(queue: QueueOverview) -> list[tuple[str, str]]:
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Pause selected queues"))
-def pause_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
+def pause_queues(queue_admin: QueueAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Stop workers from starting jobs in the selected queues."""
     queue_admin.set_paused(request, request.POST.getlist(ACTION_CHECKBOX_NAME), is_paused=True)
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Resume selected queues"))
-def resume_queues(queue_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
+def resume_queues(queue_admin: QueueAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Allow workers to start jobs in the selected queues again."""
     queue_admin.set_paused(request, request.POST.getlist(ACTION_CHECKBOX_NAME), is_paused=False)
 
 
-def build_queue(overview: QueueOverview) -> Queue:
-    """Build an unsaved `Queue` instance that has the attributes `overview` and `status`.
+def build_queue(overview: QueueOverview) -> QueueRow:
+    """Build an unsaved `Queue` instance that has the attribute `overview`.
 
     The admin needs model instances to display, but most queues have no database row.
     """
     status = overview.status
     resume_at = status.resume_at and clamp_datetime_for_display(status.resume_at)
-    queue = Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency)
-    queue.overview, queue.status = overview, status  # type: ignore[attr-defined]
+    queue = cast("QueueRow", Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency))
+    queue.overview = overview
     return queue
 
 
@@ -174,7 +177,7 @@ class QueueForm(ChangeTrackingModelForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.initial["is_paused"] = self.instance.status.has_pause
+        self.initial["is_paused"] = self.instance.overview.status.has_pause
 
     def clean(self) -> dict[str, Any]:
         """Raise a validation error if a resume time is entered for a queue that is not paused.
@@ -217,26 +220,30 @@ class QueueAdmin(StatusPageAdmin):
         """Return the change list class that includes queues without a database row."""
         return QueueChangeList
 
-    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Whether the user may change queues."""
         return bool(request.user.has_perm("django_pgqueue.change_queue"))
 
-    def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
+    def get_readonly_fields(self, request: HttpRequest, obj: Model | None = None) -> Any:
         """Return the read-only fields, which are all except the pause and concurrency settings.
 
         The concurrency is also read-only for `*`, the entry that stands for all queues.
         """
-        editable = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.name != ALL_QUEUES)
+        editable = ["is_paused", "resume_at"] + ["concurrency"] * (obj is None or obj.pk != ALL_QUEUES)
         return [field for field in super().get_readonly_fields(request, obj) if field not in editable]
 
-    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
+    def get_object(
+        self, request: HttpRequest, object_id: str, from_field: str | None = None
+    ) -> QueueRow | None:
         """Return the named queue, even if it has no database row, or None if the name is unknown."""
         overview = fetch_queue_overviews([object_id], using=get_queue_database())[object_id]
         return build_queue(overview) if is_queue_in_use(overview) else None
 
-    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+    def build_status_page(self, request: HttpRequest, obj: QueueRow) -> StatusPage:
         """Return the queue's state and details, with a button that pauses or resumes it."""
-        view, label = ("queue_resume", _("Resume")) if obj.status.has_pause else ("queue_pause", _("Pause"))
+        view, label = (
+            ("queue_resume", _("Resume")) if obj.overview.status.has_pause else ("queue_pause", _("Pause"))
+        )
         button = (self.with_preserved_filters(request, display.admin_url(view, obj.name)), label)
         page = StatusPage(
             title=capfirst(_("all queues")),
@@ -281,7 +288,7 @@ class QueueAdmin(StatusPageAdmin):
             url = display.admin_url("queue_changelist")
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
 
-    def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
+    def save_model(self, request: HttpRequest, obj: Queue, form: QueueForm, change: bool) -> None:
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""
         cleaned_data = form.cleaned_data
         if {"is_paused", "resume_at"} & {*form.changed_data}:

@@ -19,19 +19,19 @@ from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter
 
 
 @admin.display(description=gettext_lazy("reason"))
-def rejection_reason(rejection: Any) -> str:
+def rejection_reason(rejection: Rejection) -> str:
     """Show why the worker's update to the job was rejected."""
     return display.render_badge(rejection.verdict, Verdict, variant="failed")
 
 
 @admin.display(description=gettext_lazy("rejected write"))
-def rejected_write_type(rejection: Any) -> str:
+def rejected_write_type(rejection: Rejection) -> str:
     """Show what the worker was trying to do when it was rejected, such as completing the job."""
     return display.render_badge(rejection.action, JobWriteKind, variant="plain")
 
 
 @admin.display(description=gettext_lazy("fencing token"))
-def fencing_token(rejection: Any) -> str:
+def fencing_token(rejection: Rejection) -> str:
     """Show the rejected worker's fencing token next to the job's token at the time of the rejection.
 
     The token is the job's claim counter, so a higher current value means that the job was claimed again.
@@ -48,13 +48,13 @@ def fencing_token(rejection: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("late by"))
-def late_by(rejection: Any) -> str:
+def late_by(rejection: Rejection) -> str:
     """Show how long after losing its lease the worker attempted the write."""
     return display.EMPTY_VALUE if rejection.late_by is None else format_duration(rejection.late_by)
 
 
 @admin.display(description=gettext_lazy("job state"))
-def job_state_at_rejection(rejection: Any) -> str:
+def job_state_at_rejection(rejection: Rejection) -> str:
     """Show the job's state when the write was rejected, or a dash if the job had been deleted."""
     return display.render_badge(rejection.seen_state, State) if rejection.seen_state else display.EMPTY_VALUE
 
@@ -66,7 +66,7 @@ class RejectedWriteTypeFilter(ChoiceFilter):
     parameter_name = "action"
     completions = "completions"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return a filter choice for each type of job update, and one that combines completions and failures."""
         return [(self.completions, gettext_lazy("complete or fail")), *JobWriteKind.choices]
 
@@ -83,7 +83,7 @@ class RejectionReasonFilter(ChoiceFilter):
     title = gettext_lazy("reason")
     parameter_name = "verdict"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the reasons for rejecting a write as filter choices."""
         return [(verdict.value, verdict.label) for verdict in Verdict if verdict.is_rejection]
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied, ValidationError
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect, JsonResponse
 from django.urls import URLPattern, path
 from django.utils import timezone
@@ -48,13 +48,18 @@ from .base import ChangeTrackingModelForm
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, Table, render_details
 
+if TYPE_CHECKING:
+    from .rows import ScheduleRow
+
 # The fields that are editable on every schedule, and on schedules that are not declared in code.
 ALWAYS_EDITABLE_FIELDS = ("enabled", "catch_up", "overlap")
 MANUAL_SCHEDULE_FIELDS = ("name", "task", "arguments", "queue", "rule", "time_zone", *ALWAYS_EDITABLE_FIELDS)
 
 
 @admin.action(permissions=["run"], description=gettext_lazy("Run selected schedules now"))
-def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def run_schedules(
+    schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]
+) -> HttpResponse | None:
     """Run the selected schedules now, asking for confirmation first if the user chose "Select all"."""
     schedules = list(queryset)
     if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
@@ -74,7 +79,9 @@ def run_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[
 
 
 @admin.action(permissions=["run"], description=gettext_lazy("Backfill selected schedules"))
-def backfill_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> Any:
+def backfill_schedules(
+    schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]
+) -> HttpResponse | None:
     """Ask for a time, and run the selected schedules for that time."""
     return schedule_admin.backfill(
         request, list(queryset), action="backfill_schedules", back_url=request.get_full_path()
@@ -82,13 +89,13 @@ def backfill_schedules(schedule_admin: Any, request: HttpRequest, queryset: Quer
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
-def enable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
+def enable_schedules(schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Enable the selected schedules. Each one enqueues its next job at its next scheduled time."""
     schedule_admin.apply_to_selected_schedules(request, queryset, enable_schedule, _("Enabled"))
 
 
 @admin.action(permissions=["change"], description=gettext_lazy("Disable selected schedules"))
-def disable_schedules(schedule_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
+def disable_schedules(schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Stop the selected schedules from enqueueing jobs."""
     schedule_admin.apply_to_selected_schedules(request, queryset, disable_schedule, _("Disabled"))
 
@@ -99,7 +106,7 @@ class EnabledFilter(ChoiceFilter):
     title = gettext_lazy("state")
     parameter_name = "state"
 
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the choices "enabled", "disabled" and "with an error"."""
         return [("enabled", _("enabled")), ("disabled", _("disabled")), ("error", _("with an error"))]
 
@@ -120,7 +127,7 @@ class BackfillForm(forms.Form):
     )
     time_zone = forms.CharField(label=gettext_lazy("Time zone"), max_length=MAX_TIME_ZONE)
 
-    def clean_time_zone(self) -> Any:
+    def clean_time_zone(self) -> tzinfo:
         """Return the time zone with the submitted name."""
         try:
             return parse_schedule("every day", self.cleaned_data["time_zone"]).zone
@@ -220,7 +227,7 @@ class ScheduleForm(ChangeTrackingModelForm):
 
 
 @admin.display(description=gettext_lazy("state"))
-def schedule_state_badge(schedule: Any) -> str:
+def schedule_state_badge(schedule: ScheduleRow) -> str:
     """Show whether the schedule is enabled, disabled, overdue or unable to enqueue jobs."""
     if not schedule.enabled:
         variant, text = ("failed", _("disabled")) if schedule.error else ("cancelled", _("disabled"))
@@ -236,13 +243,13 @@ def schedule_state_badge(schedule: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("schedule"))
-def schedule_rule_description(schedule: Any) -> str:
+def schedule_rule_description(schedule: ScheduleRow) -> str:
     """Show a readable description of the schedule's rule, or the error if the rule is invalid."""
     return str(schedule.status.description or schedule.status.problem)
 
 
 @admin.display(description=gettext_lazy("next run"))
-def next_run_at(schedule: Any) -> str:
+def next_run_at(schedule: ScheduleRow) -> str:
     """Show the next occurrence in the schedule's time zone."""
     return (
         _render_scheduled_time(schedule, schedule.status.occurrences[0])
@@ -252,14 +259,14 @@ def next_run_at(schedule: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("last run"))
-def last_run_at(schedule: Any) -> str:
+def last_run_at(schedule: ScheduleRow) -> str:
     """Show when the schedule was last due, even if that run was skipped."""
     last = schedule.status.last_run_at
     return display.EMPTY_VALUE if last is None else _render_scheduled_time(schedule, last)
 
 
 @admin.display(description=gettext_lazy("last job"))
-def last_job(schedule: Any) -> str:
+def last_job(schedule: ScheduleRow) -> str:
     """Show a link to the schedule's most recent job, with the job's state."""
     job_state, job_id = schedule.status.last_job_state, schedule.last_job_id
     if job_id is None:
@@ -295,7 +302,7 @@ class ScheduleAdmin(StatusPageAdmin):
     class Media:
         js = ["django_pgqueue/schedule.js"]
 
-    def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
+    def get_fieldsets(self, request: HttpRequest, obj: ScheduleRow | None = None) -> Any:
         """Return the form's task and timing sections."""
         # Redact the arguments unless the user can edit them.
         arguments = (
@@ -311,25 +318,26 @@ class ScheduleAdmin(StatusPageAdmin):
         return [task_fieldset, timing_fieldset]
 
     @admin.display(description=gettext_lazy("arguments"))
-    def redacted_arguments(self, schedule: Any) -> str:
+    def redacted_arguments(self, schedule: ScheduleRow) -> str:
         """Show the schedule's arguments with secrets hidden by `redact()`."""
         stored = display.format_readable_json(_mark_sensitive_arguments(schedule.task, schedule.arguments))
         text = display.format_readable_json(JobValueReader(self.redact).read(stored, task=schedule.task))
         return format_html('<pre class="pgqueue-pre" dir="ltr">{}</pre>', text)
 
-    def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
+    def get_readonly_fields(self, request: HttpRequest, obj: Model | None = None) -> Any:
         """Return the fields that the user cannot edit on this schedule."""
+        schedule = cast("ScheduleRow | None", obj)
         fields = [
-            field for _title, options in self.get_fieldsets(request, obj) for field in options["fields"]
+            field for _title, options in self.get_fieldsets(request, schedule) for field in options["fields"]
         ]
-        editable = self._get_editable_fields(request, obj)
+        editable = self._get_editable_fields(request, schedule)
         return [field for field in fields if field not in editable]
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Whether the user may add schedules."""
         return bool(request.user.has_perm("django_pgqueue.add_schedule"))
 
-    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Whether the user may change schedules."""
         return bool(request.user.has_perm("django_pgqueue.change_schedule"))
 
@@ -337,15 +345,18 @@ class ScheduleAdmin(StatusPageAdmin):
         """Whether the user may run schedules now."""
         return bool(request.user.has_perm("django_pgqueue.run_schedule"))
 
-    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Disallow deleting a schedule declared in code, because the next `migrate` would recreate it."""
-        return not getattr(obj, "declared", None) and super().has_delete_permission(request, obj)
+        is_declared = isinstance(obj, Schedule) and obj.declared
+        return not is_declared and super().has_delete_permission(request, obj)
 
-    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[Any]:
+    def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[ScheduleRow]:
         """Fetch one page of schedules with their status attached, in two queries."""
         return attach_status_to_schedules(super().prepare_changelist_rows(request, ids))
 
-    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
+    def get_object(
+        self, request: HttpRequest, object_id: str, from_field: str | None = None
+    ) -> ScheduleRow | None:
         """Return the schedule with its status attached, or None if it does not exist."""
         schedule = super().get_object(request, object_id, from_field)
         # The schedule can be deleted or renamed between the two queries.
@@ -354,16 +365,16 @@ class ScheduleAdmin(StatusPageAdmin):
             schedule.has_redacted_arguments = self._has_redacted_arguments(schedule)
         return schedule
 
-    def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
+    def save_model(self, request: HttpRequest, obj: Schedule, form: ScheduleForm, change: bool) -> None:
         """Create the schedule, or save only its changed fields to preserve concurrent updates by workers."""
         if not change:
             obj.save(using=get_queue_database())
         elif form.changed_data:
             save_schedule_changes(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
-    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+    def build_status_page(self, request: HttpRequest, obj: ScheduleRow) -> StatusPage:
         """Show the schedule's state and recent runs, and the buttons that run it."""
-        schedule = obj.status.schedule  # An invalid form has changed `obj`.
+        schedule = cast("ScheduleRow", obj.status.schedule)  # An invalid form has changed `obj`.
         schedule.status = obj.status
         buttons = [
             (self.with_preserved_filters(request, display.admin_url(page, schedule.pk)), label)
@@ -426,7 +437,7 @@ class ScheduleAdmin(StatusPageAdmin):
         return HttpResponseRedirect(url)
 
     def backfill(
-        self, request: HttpRequest, schedules: list[Any], *, action: str, back_url: str
+        self, request: HttpRequest, schedules: list[ScheduleRow], *, action: str, back_url: str
     ) -> HttpResponse | None:
         """Run the schedules for the submitted time, or return the page that asks for the time."""
         zones = {str(schedule.status.zone) for schedule in attach_status_to_schedules(schedules)}
@@ -452,13 +463,11 @@ class ScheduleAdmin(StatusPageAdmin):
         )
 
     def run_schedule_and_show_result(
-        self, request: HttpRequest, schedule: Any, scheduled_for: datetime | None = None
+        self, request: HttpRequest, schedule: Schedule, scheduled_for: datetime | None = None
     ) -> None:
         """Enqueue a job for the schedule, record it in the admin history, and show the result."""
         try:
-            result: Any = run_schedule(
-                schedule.name, request.user.get_username(), scheduled_for=scheduled_for
-            )
+            result = run_schedule(schedule.name, request.user.get_username(), scheduled_for=scheduled_for)
         except ValueError as error:
             self.message_user(request, str(error), messages.ERROR)
             return
@@ -483,7 +492,7 @@ class ScheduleAdmin(StatusPageAdmin):
         names = ", ".join(schedule.name for schedule in schedules)
         self.message_user(request, f"{label}: {display.truncate(names, 500)}.")
 
-    def _has_redacted_arguments(self, schedule: Any) -> bool:
+    def _has_redacted_arguments(self, schedule: ScheduleRow) -> bool:
         arguments = _mark_sensitive_arguments(schedule.task, schedule.arguments)
         if isinstance(arguments, dict) and "sensitive" in arguments:
             return True
@@ -492,7 +501,7 @@ class ScheduleAdmin(StatusPageAdmin):
         stored = name_positional_arguments(schedule.task, parse_json_for_display(text))
         return bool(JobValueReader(self.redact).read(text, task=schedule.task) != stored)
 
-    def _get_editable_fields(self, request: HttpRequest, obj: Any) -> tuple[str, ...]:
+    def _get_editable_fields(self, request: HttpRequest, obj: ScheduleRow | None) -> tuple[str, ...]:
         if obj is None:
             return MANUAL_SCHEDULE_FIELDS
         if not self.has_change_permission(request, obj):
@@ -540,7 +549,7 @@ def _normalize_schedule_rule(rule: str, time_zone: str) -> str:
         raise ValidationError(str(error)) from None
 
 
-def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
+def attach_status_to_schedules(schedules: list[ScheduleRow]) -> list[ScheduleRow]:
     """Set each schedule's `status` attribute to its current status, and return those that still exist."""
     statuses = schedule_status([schedule.name for schedule in schedules], using=get_queue_database())
     by_id = {status.schedule.pk: status for status in statuses}
@@ -550,7 +559,7 @@ def attach_status_to_schedules(schedules: list[Any]) -> list[Any]:
     return existing
 
 
-def _render_scheduled_time(schedule: Any, moment: Any) -> str:
+def _render_scheduled_time(schedule: ScheduleRow, moment: datetime) -> str:
     return display.render_time_element(moment, schedule.status.format_time(moment))
 
 
@@ -560,7 +569,7 @@ def _render_job(job_id: int, *, exists: bool) -> str:
     return display.render_link(display.admin_url("job_change", job_id), str(job_id))
 
 
-def _build_runs_table(schedule: Any) -> Table:
+def _build_runs_table(schedule: ScheduleRow) -> Table:
     rows = [
         (
             _render_scheduled_time(schedule, run.scheduled_for),
@@ -582,14 +591,14 @@ def _build_runs_table(schedule: Any) -> Table:
 
 
 @admin.display(description=gettext_lazy("next runs"))
-def next_occurrences(schedule: Any) -> str:
+def next_occurrences(schedule: ScheduleRow) -> str:
     """Show the schedule's next occurrences, one per line."""
     items = ((_render_scheduled_time(schedule, occurrence),) for occurrence in schedule.status.occurrences)
     return format_html_join("", "<div>{}</div>", items) or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("source"))
-def where_schedule_is_defined(schedule: Any) -> str:
+def where_schedule_is_defined(schedule: ScheduleRow) -> str:
     """Show whether the schedule was declared in code or created manually."""
     if schedule.status.is_removed_from_code:
         return _("no longer declared in code")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 
 from . import display
 from .base import ReadOnlyAdmin
+
+RowT = TypeVar("RowT")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +47,7 @@ class StatusPage:
     details: Sequence[tuple[str, str]] = ()
 
 
-def render_details(obj: Any, fields: Iterable[Callable[[Any], str]]) -> list[tuple[str, str]]:
+def render_details(obj: RowT, fields: Iterable[Callable[[RowT], str]]) -> list[tuple[str, str]]:
     """Return the label and value of each `@admin.display` function in `fields`, omitting empty values."""
     details = [(field.short_description, field(obj)) for field in fields]  # type: ignore[attr-defined]
     return [(label, value) for label, value in details if value and value != display.EMPTY_VALUE]
@@ -66,7 +68,9 @@ class StatusPageAdmin(ReadOnlyAdmin):
         """Return the content of the object's page. Subclasses must implement this method."""
         raise NotImplementedError
 
-    def render_change_form(self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any) -> Any:
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> HttpResponse:
         """Render an object's page. The page that adds an object has only the form."""
         if (obj := kwargs.get("obj")) is not None:
             page = self.build_status_page(request, obj)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.contrib.admin.utils import unquote
@@ -24,11 +24,14 @@ from ..operations.workers import describe_worker_shutdown_request, drain_worker
 from . import confirmation, display
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
+if TYPE_CHECKING:
+    from .rows import WorkerRow
+
 BADGE_VARIANTS = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}
 
 
 @admin.display(description=gettext_lazy("status"))
-def worker_status_badge(worker: Any) -> str:
+def worker_status_badge(worker: WorkerRow) -> str:
     """Show whether the worker is alive, draining (shutting down gracefully) or presumed dead."""
     status = build_worker_status(worker)
     is_leaving = status.health == WorkerHealth.ALIVE and status.is_drain_pending
@@ -37,7 +40,7 @@ def worker_status_badge(worker: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("jobs"))
-def claimed_job_counts(worker: Any) -> str:
+def claimed_job_counts(worker: WorkerRow) -> str:
     """Show the worker's running and prefetched jobs as a link, or a dash if the worker is dead."""
     if not (text := build_worker_status(worker).jobs_label):
         return display.EMPTY_VALUE
@@ -46,7 +49,7 @@ def claimed_job_counts(worker: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("memory"))
-def memory_use(worker: Any) -> str:
+def memory_use(worker: WorkerRow) -> str:
     """Show the worker's resident memory. If it has a limit, add a gauge, and a warning when it is close."""
     status = build_worker_status(worker)
     if status.memory_percent is None:
@@ -62,25 +65,25 @@ def memory_use(worker: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("pool"))
-def pool_size(worker: Any) -> str:
+def pool_size(worker: WorkerRow) -> str:
     """Show the number of threads or child processes that run the worker's jobs."""
     return build_worker_status(worker).pool_label
 
 
 @admin.display(description=gettext_lazy("version"))
-def package_version(worker: Any) -> str:
+def package_version(worker: WorkerRow) -> str:
     """Show the version of this package that the worker runs."""
     return worker.version or display.EMPTY_VALUE
 
 
 @admin.display(description=gettext_lazy("host"))
-def host_and_pid(worker: Any) -> str:
+def host_and_pid(worker: WorkerRow) -> str:
     """Show the worker's host and process ID."""
     return format_html('{} <span class="pgqueue-quiet">{} {}</span>', worker.host, _("pid"), str(worker.pid))
 
 
 @admin.display(description=gettext_lazy("last seen"))
-def last_seen(worker: Any) -> str:
+def last_seen(worker: WorkerRow) -> str:
     """Show how long ago the worker last reported its status."""
     return display.render_time_element(
         worker.seen_at, _("%(age)s ago") % {"age": format_duration(worker.unseen_for)}
@@ -88,19 +91,21 @@ def last_seen(worker: Any) -> str:
 
 
 @admin.display(description=gettext_lazy("uptime"))
-def uptime(worker: Any) -> str:
+def uptime(worker: WorkerRow) -> str:
     """Show how long the worker had been running when it was last seen."""
     return format_duration(worker.seen_at - worker.started_at)
 
 
 @admin.display(description=gettext_lazy("queues"))
-def served_queue_names(worker: Any) -> str:
+def served_queue_names(worker: WorkerRow) -> str:
     """Show the names of the queues from which the worker takes jobs."""
     return display.truncate(describe_served_queues(worker.queues or (), worker.excluded or ()), 200)
 
 
 @admin.action(permissions=["drain"], description=gettext_lazy("Drain selected workers"))
-def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+def drain_workers(
+    worker_admin: WorkerAdmin, request: HttpRequest, queryset: QuerySet[Any]
+) -> HttpResponse | None:
     """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
     ids = list(queryset.values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
@@ -119,7 +124,7 @@ def drain_workers(worker_admin: Any, request: HttpRequest, queryset: QuerySet[An
     return None
 
 
-def _describe_drain_request(worker: Any) -> str:
+def _describe_drain_request(worker: WorkerRow) -> str:
     if worker.drain_requested_at is None:
         return ""
     return _("%(who)s requested a drain %(age)s ago.") % {
@@ -173,7 +178,7 @@ class WorkerAdmin(StatusPageAdmin):
         """Return whether the user may drain workers, that is, ask them to shut down gracefully."""
         return bool(request.user.has_perm("django_pgqueue.drain_worker"))
 
-    def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
+    def build_status_page(self, request: HttpRequest, obj: WorkerRow) -> StatusPage:
         """Return the worker's state and details.
 
         The "Drain" button is hidden if the user lacks permission, or if a shutdown has already started or been

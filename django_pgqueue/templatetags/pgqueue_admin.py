@@ -6,7 +6,8 @@ Django imports this module in every project that renders a template. Importing t
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
 
 import django
 from django import template
@@ -14,6 +15,9 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 
 from ..formatting import format_duration, format_estimate, format_factor, format_percentage
+
+if TYPE_CHECKING:
+    from ..monitoring.history import JobHistoryMessageValue
 
 register = template.Library()
 
@@ -27,7 +31,7 @@ def link(url: str, text: object) -> str:
 
 
 @register.filter
-def render_job_history_message(message: Any) -> str:
+def render_job_history_message(message: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML."""
     from ..admin import display
 
@@ -84,13 +88,13 @@ def without_queue_pages(apps: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @register.filter
-def duration(value: Any) -> str:
+def duration(value: timedelta | None) -> str:
     """Format a timedelta for display, or return an empty string for None."""
     return "" if value is None else format_duration(value)
 
 
 @register.filter
-def estimate(value: Any) -> str:
+def estimate(value: timedelta | None) -> str:
     """Format an estimated duration, or return an empty string for None."""
     return "" if value is None else format_estimate(value)
 
@@ -105,6 +109,6 @@ register.filter("factor", format_factor)
 
 
 @register.filter
-def since(at: Any, now: Any) -> str:
+def since(at: datetime | None, now: datetime) -> str:
     """Format the time elapsed between `at` and `now`, or return an empty string if `at` is None."""
     return "" if at is None else format_duration(now - at)

@@ -1,0 +1,32 @@
+"""The values that the admin's views, filters and actions share while they handle one request."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from django.http import HttpRequest
+
+if TYPE_CHECKING:
+    from .job_list import JobChangeList
+
+
+@dataclass(slots=True)
+class PageState:
+    """The state of one admin request. Templates read it as `request.pgqueue`.
+
+    Attributes:
+        database: The alias of the database that the page shows, or None if the queue has only one.
+        job_list: The job list, once it is loaded. Django does not pass the change list to actions.
+        filter_values: The choices of each `RecentValuesFilter`, by parameter name.
+    """
+
+    database: str | None = None
+    job_list: JobChangeList | None = None
+    filter_values: dict[str | None, list[str]] = field(default_factory=dict)
+
+
+def get_page_state(request: HttpRequest) -> PageState:
+    """Return the request's state, which starts out empty."""
+    state: PageState = vars(request).setdefault("pgqueue", PageState())
+    return state
