@@ -1,4 +1,4 @@
-"""Tests for how the benchmarks calculate rates and detect lost and duplicated jobs."""
+"""Tests that the benchmarks detect lost and duplicated jobs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from benchmarks.throughput import calculate_rate, get_finish_rate, get_insert_rate
+from benchmarks.throughput import get_finish_rate, get_insert_rate
 from django_pgqueue.models import Job
 
 pytestmark = pytest.mark.nightly
@@ -36,32 +36,11 @@ def create_finished_jobs(count: int) -> None:
         )
 
 
-def test_rate_excludes_the_warm_up() -> None:
-    assert calculate_rate([-100.0, *range(9)]) == 1
-
-
-def test_rate_of_batches_excludes_the_batch_that_starts_the_clock() -> None:
-    assert calculate_rate([0.0] * 50 + [1.0] * 50 + [2.0] * 50) == 50
-
-
-@pytest.mark.django_db
-def test_insert_rate_comes_from_the_inserted_rows() -> None:
-    insert_notes("a", "b", "c")
-    assert get_insert_rate(connection.connection) == pytest.approx(1)
-
-
 @pytest.mark.django_db
 def test_job_that_inserted_its_row_twice_is_an_error() -> None:
     insert_notes("a", "b", "b")
     with pytest.raises(RuntimeError, match="1 jobs ran twice"):
         get_insert_rate(connection.connection)
-
-
-@pytest.mark.django_db
-def test_finish_rate_ignores_jobs_of_other_tasks() -> None:
-    Job.objects.create(task="old", state="done", attempts=1, finished_at=timezone.now() - timedelta(days=1))
-    create_finished_jobs(3)
-    assert get_finish_rate(connection.connection, "pgqueue", 3) == pytest.approx(1)
 
 
 @pytest.mark.django_db

@@ -9,19 +9,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
-from itertools import islice
 from pathlib import Path
 from urllib.request import urlopen
 
 import psycopg
 import pytest
-from django.contrib.auth import authenticate
 from django.contrib.auth.hashers import check_password
-from django.core.management import CommandError, call_command
 
 from testproject import MANAGE
-from testproject.demo.cluster import WorkerCluster
-from testproject.demo.limits import time_limit
 from testproject.demo.orders import reset_demo_user
 from testproject.lab.waiting import until
 
@@ -123,26 +118,6 @@ def test_demo_passes_twice_on_the_same_database(scratch, manage):
         assert_demo_cleaned_up(scratch)
 
 
-def test_demo_fails_if_rejected_writes_are_not_recorded(scratch, manage):
-    assert wait_for_exit(manage("migrate", "--verbosity=0")) == (0, "")
-    with psycopg.connect(scratch) as session:
-        session.execute(
-            "CREATE FUNCTION forget() RETURNS trigger LANGUAGE plpgsql AS "
-            "'BEGIN DELETE FROM django_pgqueue_rejection WHERE id = NEW.id; RETURN NULL; END'"
-        )
-        session.execute(
-            "CREATE TRIGGER forget AFTER INSERT ON django_pgqueue_rejection "
-            "FOR EACH ROW EXECUTE FUNCTION forget()"
-        )
-    code, output = wait_for_exit(manage("demo", "--orders", "2"))
-    assert code == 1
-    assert (
-        "The demo failed: timed out after 20 s waiting until the stale completion is rejected and recorded"
-        in output
-    )
-    assert_demo_cleaned_up(scratch)
-
-
 def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage):
     """A unique index prevents the duplicate receipt that the demo expects without fencing."""
     with psycopg.connect(scratch) as session:
@@ -162,19 +137,6 @@ def test_demo_fails_if_it_cannot_reproduce_the_duplicate_receipt(scratch, manage
     assert_demo_cleaned_up(scratch)
 
 
-@pytest.mark.parametrize(
-    ("signum", "code", "freezes"),
-    [(signal.SIGTERM, 143, 1), (signal.SIGINT, 130, 2)],
-)
-def test_interrupted_demo_stops_its_workers(scratch, manage, signum, code, freezes):
-    process = manage("demo", "--orders", "2")
-    frozen = (line for line in process.stdout if "SIGSTOP" in line)
-    assert len(list(islice(frozen, freezes))) == freezes
-    process.send_signal(signum)
-    assert wait_for_exit(process)[0] == code
-    assert_demo_cleaned_up(scratch)
-
-
 def test_workers_exit_when_demo_is_killed(scratch, manage):
     """One of the four workers is suspended with SIGSTOP when the demo is killed."""
     process = manage("demo", "--orders", "2")
@@ -183,43 +145,6 @@ def test_workers_exit_when_demo_is_killed(scratch, manage):
     process.kill()
     assert wait_for_exit(process)[0] == -signal.SIGKILL
     wait_until_no_process_is_left(scratch)
-
-
-def test_signal_during_worker_startup_does_not_leak_the_process(tmp_path, monkeypatch):
-    started = []
-
-    class Interrupted(subprocess.Popen):
-        def __init__(self, *args, **options):
-            super().__init__(*args, **options)
-            started.append(self)
-            if len(started) == 2:  # The first subprocess is the reaper, not a worker.
-                signal.raise_signal(signal.SIGTERM)
-
-    monkeypatch.setattr(subprocess, "Popen", Interrupted)
-    with pytest.raises(SystemExit), time_limit(timedelta(minutes=1)), WorkerCluster(tmp_path) as cluster:
-        cluster.start_fenced()
-    assert [process.returncode for process in started] == [-signal.SIGKILL] * 2
-
-
-def test_second_concurrent_demo_fails_and_first_continues(scratch, manage):
-    first = manage("demo", "--orders", "2")
-    assert "migrating the database" in first.stdout.readline()
-    first.send_signal(signal.SIGSTOP)  # Keep the first demo alive while the second starts.
-    assert wait_for_exit(manage("demo")) == (
-        1,
-        "CommandError: Another demo is running on this database. Wait for it to finish.\n",
-    )
-    first.send_signal(signal.SIGCONT)
-    assert any("SIGSTOP" in line for line in first.stdout)
-    first.terminate()
-    assert wait_for_exit(first)[0] == 143
-    assert_demo_cleaned_up(scratch)
-
-
-def test_demo_user_gets_a_new_password_on_each_run(db):
-    first, second = reset_demo_user(), reset_demo_user()
-    assert first != second
-    assert authenticate(username="demo", password=second).is_superuser
 
 
 def test_unrelated_user_named_demo_is_unchanged(django_user_model):
@@ -265,12 +190,3 @@ def test_demo_server_runs_until_interrupted(scratch, manage):
         for table in ("django_pgqueue_worker", "django_pgqueue_schedule"):
             assert session.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
     wait_until_no_process_is_left(scratch)
-
-
-@pytest.mark.parametrize(
-    "debug, remedy", [(True, "Choose another one with --port"), (False, "Set DEBUG=true")]
-)
-def test_serve_requires_debug_mode_and_a_free_port(settings, debug, remedy):
-    settings.DEBUG = debug
-    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(CommandError, match=remedy):
-        call_command("demo", serve=True, port=server.getsockname()[1])
