@@ -55,7 +55,7 @@ def sync_schedules_after_migrate(
 
     if not router.allow_migrate_model(using, Schedule):
         return  # For example, django-tenants has migrated a tenant's schema, possibly in a process with old code.
-    if apps is not None and "schedule" not in apps.all_models["django_pgqueue"]:
+    if apps is not None and Schedule._meta.label not in {model._meta.label for model in apps.get_models()}:
         return  # The migration target precedes the creation of the schedule table.
     try:
         sync_result = sync_schedules(using=using)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import django
 from django.apps import apps
-from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.core.checks import ERROR, CheckMessage, Error, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import find_commands
 from django.db import DatabaseError, connections, models, router
@@ -101,7 +101,7 @@ def check_queue_configuration(app_configs: object = None, **kwargs: Any) -> list
         messages += _check_foreign_keys_to_jobs()
         messages += _check_duplicate_runworker_command()
         messages += _check_celery_app_is_installed()
-    if is_installed and not any(message.is_serious() for message in messages):
+    if is_installed and not any(message.level >= ERROR for message in messages):
         # Declaring a task requires a correctly configured backend.
         messages += _check_task_modules()
         messages += _check_schedules_option()
@@ -341,8 +341,8 @@ def _check_foreign_keys_to_jobs() -> Iterator[CheckMessage]:
     for model in apps.get_models(include_auto_created=True):
         if model._meta.app_label == APP or not model._meta.managed:
             continue
-        for key in model._meta.local_fields:
-            if not isinstance(key, models.ForeignKey) or key.remote_field.model is not job:
+        for key in model._meta.get_fields(include_parents=False):
+            if not isinstance(key, models.ForeignKey) or key.related_model is not job:
                 continue
             has_constraint: bool = key.db_constraint  # type: ignore[attr-defined]  # Missing from the stubs.
             if has_constraint and not hasattr(key.remote_field.on_delete, "on_delete_sql"):

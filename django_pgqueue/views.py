@@ -14,7 +14,7 @@ from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, InterfaceError
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
-from django.utils.decorators import classonlymethod, method_decorator
+from django.utils.decorators import method_decorator
 from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
@@ -53,7 +53,7 @@ class MetricsView(View):
     _cache: ClassVar[dict[str, tuple[float, Mapping[str, MetricsData | Exception]]]] = {}
     _locks: ClassVar[dict[str, threading.Lock]] = {}  # Per database, so an outage does not block the others.
 
-    @classonlymethod
+    @classmethod
     def as_view(cls, **initkwargs: Any) -> Callable[..., HttpResponseBase]:
         """Validate the configuration and create the view.
 

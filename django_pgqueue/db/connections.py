@@ -2,6 +2,7 @@
 
 The worker and the job functions also use this module to limit lock waits and statement durations. Outside
 `testing`, only this module reads Django's undocumented lists of atomic blocks, savepoints and commit hooks.
+docs/contributing/private-apis.md lists every undocumented API that the package uses.
 """
 
 from __future__ import annotations
@@ -249,7 +250,7 @@ def connection_needs_replacement(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _is_connection_unusable(connection: BaseDatabaseWrapper) -> bool:
-    raw: Any = connection.connection
+    raw = connection.connection
     if connection.vendor != "postgresql":
         return not connection.get_autocommit()
     return bool(raw.closed or not raw.autocommit or raw.pgconn.transaction_status != 0)
@@ -269,6 +270,13 @@ def in_application_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is in an `atomic()` block other than those opened by `TestCase`."""
     blocks = get_atomic_blocks(connection)
     return bool(blocks) and not _is_testcase_atomic_block(blocks[-1])
+
+
+def build_testcase_atomic_block(alias: str) -> transaction.Atomic:
+    """Return an `atomic()` block that, like those of `TestCase`, does not count as the application's transaction."""
+    block = transaction.atomic(using=alias)
+    block._from_testcase = True  # type: ignore[attr-defined]
+    return block
 
 
 def _is_testcase_atomic_block(block: transaction.Atomic) -> bool:
@@ -351,8 +359,7 @@ def replace_lost_connection(alias: str, pid: int) -> Iterator[None]:
 
 def get_backend_pid(alias: str) -> int:
     """Return the ID of the PostgreSQL server process for this thread's connection."""
-    raw: Any = connections[alias].connection
-    return int(raw.info.backend_pid)
+    return int(connections[alias].connection.info.backend_pid)
 
 
 # Long enough for PostgreSQL's internal locks, which are held for microseconds.

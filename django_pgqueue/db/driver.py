@@ -95,7 +95,7 @@ def ping(raw: RawConnection, *, timeout: float) -> bool:
     deadline = time.monotonic() + timeout
     pgconn, poll = raw.pgconn, select.poll()
     try:  # psycopg's execute() has no client-side timeout.
-        poll.register(pgconn.socket, select.POLLIN)
+        poll.register(raw.fileno(), select.POLLIN)
         pgconn.send_query(b"SELECT 1")
         while True:
             while pgconn.is_busy():
@@ -116,7 +116,7 @@ CANCEL_RETRY_SECONDS = 0.25
 def cancel_running_query(raw: RawConnection) -> None:
     """Ask the server to cancel the connection's query, if one is running. Any thread may call this."""
     with suppress(psycopg.Error):
-        if raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+        if raw.info.transaction_status == TransactionStatus.ACTIVE:
             raw.cancel_safe(timeout=CANCEL_TIMEOUT_SECONDS)
 
 
@@ -127,7 +127,7 @@ def discard_running_query(raw: RawConnection) -> None:
     """
     pgconn, poll = raw.pgconn, select.poll()
     with suppress(psycopg.Error):
-        poll.register(pgconn.socket, select.POLLIN)
+        poll.register(raw.fileno(), select.POLLIN)
         while pgconn.transaction_status == TransactionStatus.ACTIVE and not pgconn.pipeline_status:
             while pgconn.is_busy():
                 if not poll.poll(CANCEL_RETRY_SECONDS * 1000):
@@ -167,7 +167,7 @@ def is_idle_connection_lost(raw: RawConnection) -> bool:
     if raw.closed:
         return True
     poll = select.poll()
-    poll.register(raw.pgconn.socket, select.POLLIN)
+    poll.register(raw.fileno(), select.POLLIN)
     return bool(poll.poll(0))
 
 

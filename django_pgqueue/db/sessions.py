@@ -283,7 +283,7 @@ def shut_down_socket(connection: BaseDatabaseWrapper) -> None:
 
 
 def _shut_down_raw_socket(raw: RawConnection) -> None:
-    with suppress(Exception), socket.socket(fileno=raw.pgconn.socket) as watched_socket:
+    with suppress(Exception), socket.socket(fileno=raw.fileno()) as watched_socket:
         try:
             watched_socket.shutdown(socket.SHUT_RDWR)
         finally:
@@ -432,12 +432,12 @@ class _DatabaseOptionsOverride:
                     shared = connections.settings[alias]  # Shared by the connections of all threads.
                     self._original_options[alias] = shared["OPTIONS"]
                     # This thread's own connection may be a copy with other settings, such as no pool.
-                    wrapper: Any = connections.create_connection(alias)
+                    wrapper = connections.create_connection(alias)
                     shared["OPTIONS"] = add_connection_pool_options(
                         {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
                     )
                     with suppress(ImproperlyConfigured):
-                        install_pool_health_check(wrapper.pool)
+                        install_pool_health_check(wrapper.pool)  # type: ignore[attr-defined]
 
     def disable(self) -> None:
         """Restore the original OPTIONS when the last worker in this process stops."""

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -86,7 +86,7 @@ def retry_while_database_unavailable(claimed_job: ClaimedJob, operation: Callabl
 
 def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection has an open transaction, or has autocommit turned off."""
-    raw: Any = connection.connection
+    raw = connection.connection
     if connection.in_atomic_block or raw is None:
         return connection.in_atomic_block
     # Django does not know about a transaction that was started with a raw BEGIN.

@@ -100,7 +100,7 @@ def _validate_and_render(message: EmailMessage) -> None:
     """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
     addresses = filter(None, [message.from_email, *message.recipients()])
     if django.VERSION >= (6, 0):
-        backend: Any = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
+        backend = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
         for address in addresses:
             backend.prep_address(address)
     else:

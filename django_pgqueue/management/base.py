@@ -24,6 +24,7 @@ from difflib import get_close_matches
 from getpass import getuser
 from typing import Any
 
+from django.core.checks import ERROR
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser, DjangoHelpFormatter
 from django.db import DatabaseError, InterfaceError, connections
@@ -93,7 +94,7 @@ class BasePgQueueCommand(BrokenPipeSafeCommand):
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:
             raise usage_error(_collapse_whitespace(str(error))) from None
         for message in messages:
-            if message.is_serious() and not message.is_silenced():
+            if message.level >= ERROR and not message.is_silenced():
                 text = f"{message.msg.rstrip('.')}. {message.hint or ''}"
                 raise usage_error(_collapse_whitespace(text))
         try:

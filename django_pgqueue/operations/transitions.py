@@ -367,7 +367,9 @@ def _change_jobs(
     params = {**operation.params, "by": by, "placeholder_ids": []}
     keys: set[str] = set()  # Limit keys that may have gained capacity or a blocked job.
     with connections[using].cursor() as cursor:
-        results = _execute_job_state_change(cursor, operation, generations, params, keys, wait=wait)
+        results = _execute_job_state_change(
+            cursor, operation, generations, params, keys, wait=wait, using=using
+        )
         remaining = {
             job_id: generation for job_id, generation in generations.items() if job_id not in results
         }
@@ -377,7 +379,9 @@ def _change_jobs(
                 _build_job_selection_params(remaining),
             )
             params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
-            results |= _execute_job_state_change(cursor, operation, remaining, params, keys, wait=wait)
+            results |= _execute_job_state_change(
+                cursor, operation, remaining, params, keys, wait=wait, using=using
+            )
         dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
     if dependents:  # Wait for locks, because a skipped dependent would never be retried.
         _change_jobs(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
@@ -434,6 +438,7 @@ def _execute_job_state_change(
     keys: set[str],
     *,
     wait: bool,
+    using: str,
 ) -> dict[int, OperationResult]:
     cursor.execute(
         operation.statement.format(wait=_get_skip_locked_clause(wait)),
@@ -450,8 +455,8 @@ def _execute_job_state_change(
             finished_ids.append(job_id)
         if callback is not None:
             callbacks.append((job_id, state, callback))
-    enqueue_failure_callbacks(callbacks, using=cursor.db.alias)
-    unblock_or_cancel_dependents_on_commit(finished_ids, using=cursor.db.alias)
+    enqueue_failure_callbacks(callbacks, using=using)
+    unblock_or_cancel_dependents_on_commit(finished_ids, using=using)
     rest = [job_id for job_id in generations if job_id not in results]
     if rest:
         cursor.execute(UNCHANGED_JOBS, {"ids": rest, "is_retry": operation is RETRY_OPERATION})

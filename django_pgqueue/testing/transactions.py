@@ -93,7 +93,7 @@ def _reset_dirty_connection(alias: str) -> None:
 
     Django's connection object is reset in place, because the test runner closes that object later.
     """
-    connection: Any = connections[alias]
+    connection = connections[alias]
     if not connection_needs_replacement(connection):
         return
     if connection.vendor == "postgresql":
@@ -105,7 +105,7 @@ def _reset_dirty_connection(alias: str) -> None:
     for name, value in _get_initial_transaction_state().items():
         setattr(connection, name, value)
     if is_open:
-        connection._set_autocommit(True)
+        connection._set_autocommit(True)  # type: ignore[attr-defined]
 
 
 class _AutocommitEmulator:
@@ -113,7 +113,7 @@ class _AutocommitEmulator:
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
-        self._raw: Any = connection.connection
+        self._raw = connection.connection
         self._is_postgresql = connection.vendor == "postgresql"
         self._is_open = False
         self._in_independent_block = False

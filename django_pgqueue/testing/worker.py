@@ -10,7 +10,6 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 from unittest.mock import patch
 
 from django.core.exceptions import ImproperlyConfigured
@@ -162,7 +161,7 @@ class InlineClaimedJob(ClaimedJob):
     @property
     def is_cancel_requested(self) -> bool:
         """Whether cancellation of the job has been requested."""
-        raw: Any = self._connection.connection
+        raw = self._connection.connection
         if raw is None or raw.closed or raw.info.transaction_status == TransactionStatus.INERROR:
             return False
         # Bypass Django, so that the query is not counted as the job's and also works in async tasks.

@@ -22,7 +22,7 @@ from psycopg.sql import Composable
 
 from ... import conf
 from ...compat import Task
-from ...db.connections import use_execute_wrapper
+from ...db.connections import get_atomic_blocks, use_execute_wrapper
 from ...jobs.async_transaction import SyncOrAsyncTransaction
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.context import JobContext, load_side_effect_result, save_side_effect_result
@@ -133,7 +133,7 @@ class FaultInjector:
 
     @property
     def _holds_locks(self) -> bool:
-        blocks = self._connection.atomic_blocks
+        blocks = get_atomic_blocks(self._connection)
         is_held = bool(blocks) and blocks[0] is self._locking_block
         return is_held or self._is_committing or self._session_locks > 0
 
@@ -160,7 +160,7 @@ class FaultInjector:
         if is_write and not self._in_transaction:
             self._maybe_inject_fault_after_write(summary)
         elif is_write and context["cursor"].rowcount:
-            self._locking_block = self._connection.atomic_blocks[0]
+            self._locking_block = get_atomic_blocks(self._connection)[0]
         return result
 
     def _maybe_inject_fault_after_write(self, operation: str) -> None:

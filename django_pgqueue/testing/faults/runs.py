@@ -14,6 +14,7 @@ from django.db import connections, transaction
 from ...compat import Task
 from ...conf import get_middleware_by_backend
 from ...constants import LEASE, MAX_ARGUMENT_BYTES, UNFINISHED_STATES, EventKind, State
+from ...db.connections import build_testcase_atomic_block
 from ...db.routing import get_queue_database
 from ...jobs.claimed_job import ClaimedJob
 from ...jobs.enqueue import EnqueueRequest, enqueue
@@ -82,9 +83,7 @@ class IdempotencyTestJob:
     @contextmanager
     def enqueue_in_temporary_transaction(self) -> Iterator[None]:
         """Enqueue the job in a transaction that is rolled back when the `with` block exits."""
-        block: Any = transaction.atomic(using=self.using)
-        block._from_testcase = True  # Like TestCase's transaction, this must not count as the task's.
-        with block, intercept_lease_checks(), _disable_logging():
+        with build_testcase_atomic_block(self.using), intercept_lease_checks(), _disable_logging():
             try:
                 self.job_id = self._enqueue()
                 self._raw_connection = connections[self.using].connection
@@ -211,7 +210,7 @@ class CompetingWorker:
         self._fixture = fixture
         self._pause_at = pause_at
         self._points_reached = 0
-        self._raw_connection: Any = connections[fixture.using].connection
+        self._raw_connection = connections[fixture.using].connection
         self._worker = worker
         self._thread = threading.Thread(target=self._run_thread, name="pgqueue-competing-worker", daemon=True)
         self._may_run = threading.Event()
@@ -248,11 +247,9 @@ class CompetingWorker:
 
     def _run_thread(self) -> None:
         using = self._fixture.using
-        connection: Any = connections[using]  # Each thread has its own wrapper.
-        block: Any = transaction.atomic(using=using)
-        block._from_testcase = True
+        connection = connections[using]  # Each thread has its own wrapper.
         connection.connection, connection.autocommit = self._raw_connection, False
-        connection.in_atomic_block, connection.atomic_blocks = True, [block]
+        connection.in_atomic_block, connection.atomic_blocks = True, [build_testcase_atomic_block(using)]
         follow_mocked_time(connection)  # This wrapper never connects, so `connection_created` is not sent.
         try:
             self._fixture.run_until_finished(self._worker, self._maybe_pause_at_injection_point)

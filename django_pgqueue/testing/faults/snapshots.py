@@ -227,7 +227,7 @@ class TableChangeTracker:
     """Find the rows that a job under test inserted, updated or deleted in the queue's database."""
 
     def __init__(self, using: str, *, job_id: int) -> None:
-        self._raw_connection: Any = connections[using].connection
+        self._raw_connection = connections[using].connection
         self._job_id = job_id
         self._initial_rows: dict[str, Rows] = {}
         self._varying_columns: dict[str, set[str]] = {}

@@ -111,7 +111,7 @@ class NotificationListener:
             deadline = time.monotonic() + seconds
             self._collect_notifications(raw_connection)  # The last query may have received some.
             while not self.has_unprocessed_notifications and wakeup.wait_for_event_or_socket(
-                raw_connection.pgconn.socket, deadline - time.monotonic()
+                raw_connection.fileno(), deadline - time.monotonic()
             ):
                 self._read_socket(raw_connection)
         has_work = self.has_unprocessed_notifications or wakeup.is_set()
