@@ -353,6 +353,7 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_actions_preserve_changelist_filters(
     superuser_client: Client, make_job: MakeJob, insert_jobs: Callable[..., None], run_action: RunAction
 ) -> None:

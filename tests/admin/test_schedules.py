@@ -125,6 +125,7 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],
 )
+@pytest.mark.compat
 def test_invalid_schedule_shows_validation_error(
     superuser_client: Client, changes: dict[str, str], field: str, message: str
 ) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 from django.db import NotSupportedError, connection, connections, transaction
+from psycopg_pool import ConnectionPool
 
 from django_pgqueue import JobContext, task
 from django_pgqueue.compat import Task
@@ -311,3 +312,25 @@ def test_connection_pool_gets_a_default_health_check_where_supported(before: dic
     pool = SimpleNamespace(**before)
     driver.install_pool_health_check(pool)
     assert vars(pool) == after
+
+
+def test_pool_replaces_a_connection_that_the_server_has_closed() -> None:
+    with ConnectionPool(kwargs=connection.get_connection_params(), min_size=1) as pool:
+        driver.install_pool_health_check(pool)
+        with pool.connection() as first, connection.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s)", [first.info.backend_pid])
+            until(lambda: driver.is_idle_connection_lost(first), "the session ends", within=WAIT_TIMEOUT)
+        with pool.connection() as second:
+            assert second.execute("SELECT 1").fetchone() == (1,)
+
+
+def test_failed_raw_statement_raises_its_own_error() -> None:
+    connection.ensure_connection()
+    with pytest.raises(psycopg.errors.DivisionByZero):
+        driver.execute_raw(connection.connection, b"SELECT 1 / 0")
+
+
+def test_ping_succeeds_only_while_the_session_is_open() -> None:
+    with psycopg.connect(**connection.get_connection_params()) as raw:
+        assert driver.ping(raw, timeout=WAIT_TIMEOUT.total_seconds())
+    assert not driver.ping(raw, timeout=WAIT_TIMEOUT.total_seconds())

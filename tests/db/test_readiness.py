@@ -75,6 +75,7 @@ def outdated_db(harness: ProcessHarness) -> Iterator[ProcessHarness]:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_outdated_schema_exits_worker_and_suggests_migrate(outdated_db: ProcessHarness) -> None:
     worker = outdated_db.worker(wait=False)
     assert worker.wait() == 1

@@ -46,6 +46,7 @@ def wait_for_starts(harness: ProcessHarness, worker: Worker, count: int) -> None
     )
 
 
+@pytest.mark.compat
 def test_worker_restarts_after_syntax_error_is_fixed(harness: ProcessHarness, watched_module: Path) -> None:
     worker = start_worker(harness, watched_module)
     watched_module.write_text("answer = = 42\n")

@@ -50,6 +50,7 @@ class UnknownAliasRouter:
     ],
 )
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.compat
 def test_invalid_settings_cause_one_line_usage_error(
     command: str, settings: dict[str, Any], expected: str
 ) -> None:

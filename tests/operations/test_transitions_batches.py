@@ -123,3 +123,9 @@ def test_batches_commit_separately_unless_inside_transaction(
         next(batches)
         transaction.set_rollback(True)
     assert Job.objects.filter(state="cancelled").count() == 2
+
+
+def test_jobs_of_a_reversed_queryset_are_selected_in_id_order() -> None:
+    ids = new_jobs(3)
+    selected = transitions.iter_job_generations(Job.objects.reverse(), "default")
+    assert [job_id for job_id, _generation in selected] == ids

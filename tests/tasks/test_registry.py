@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -206,3 +207,18 @@ def test_name_after_a_providers_prefix_is_never_imported(import_marker: Path, se
 )
 def test_task_path_is_dotted_or_has_a_prefix(path: str, is_valid: bool) -> None:
     assert registry.is_task_path(path) is is_valid
+
+
+def test_task_is_not_found_until_its_module_is_fully_imported(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "importing_jobs.py").write_text(
+        "from django_pgqueue.tasks.registry import find_imported_task\n"
+        "from tests.worker.batches import succeed\n"
+        "found_during_import = find_imported_task('importing_jobs.succeed')\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    module = import_module("importing_jobs")
+    try:
+        assert module.found_during_import is None
+        assert registry.find_imported_task("importing_jobs.succeed") is succeed
+    finally:
+        del sys.modules["importing_jobs"]

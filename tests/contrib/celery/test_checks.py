@@ -83,10 +83,12 @@ def test_unsupported_configuration_is_reported(site: Site, change: str, number: 
         "configure_celery(broker_transport_options={'priority_steps': [0], 'lowest_priority_first': True})",
     ],
 )
+@pytest.mark.compat
 def test_supported_configuration_passes(site: Site, change: str) -> None:
     assert run_checks(site, change) == []
 
 
+@pytest.mark.compat
 def test_second_app_is_reported_unless_celery_app_is_set(site: Site) -> None:
     client = site.start_client("del CELERY_ACCEPT_CONTENT")
     client.run("from celery import Celery; second = Celery('second', set_as_current=False)")

@@ -78,6 +78,7 @@ def test_expired_task_is_described_as_expired(site: Site, key: str) -> None:
     assert "has expired" in site.run("operations.retry(id).message", id=site.jobs(key)[0].id)
 
 
+@pytest.mark.compat
 def test_argsrepr_and_kwargsrepr_hide_the_arguments(site: Site) -> None:
     celery_id = site.run(
         "describe.apply_async(['first-value'], {'b': 'second-value'}, argsrepr='()', kwargsrepr='{}').id"

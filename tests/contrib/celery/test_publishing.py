@@ -226,6 +226,7 @@ def test_priority_is_highest_first_unless_reversed(
 # Times and rates.
 
 
+@pytest.mark.compat
 def test_eta_and_countdown_schedule_the_job(site: Site) -> None:
     eta = datetime(2100, 1, 2, 3, 4, tzinfo=timezone(timedelta(hours=5)))
     (at_eta,) = site.jobs(site.run("describe.apply_async(eta=eta).id", eta=eta))

@@ -107,6 +107,7 @@ def test_operator_cannot_retry_a_task_that_has_replaced_itself(
     assert site.jobs("a") == [first, second]
 
 
+@pytest.mark.compat
 def test_polling_for_a_chord_is_not_a_failure(new_site: Callable[..., Site]) -> None:
     site = new_site()
     site.start_worker("--pool=threads", "--interval=0.1")

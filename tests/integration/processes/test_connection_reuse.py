@@ -68,6 +68,7 @@ def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) ->
 @pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1, "max_size": 1}}])
+@pytest.mark.compat
 def test_forked_process_opens_its_own_connection(harness: ProcessHarness, pool: str, options: dict) -> None:
     harness.worker(*FLAGS, "--pool", pool, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
     pid = run(harness, "ask")

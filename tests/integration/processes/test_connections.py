@@ -79,6 +79,7 @@ def test_worker_opens_a_bounded_number_of_connections(harness: ProcessHarness, a
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_exhausted_connection_pool_does_not_block_heartbeat(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 4}}}
     worker = harness.worker("--concurrency", "8", settings=settings)

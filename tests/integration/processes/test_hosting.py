@@ -48,6 +48,7 @@ SMALL_POOL = {
 LEAK_MESSAGE = "Call django.db.connections.close_all() at the end of each such thread."
 
 
+@pytest.mark.compat
 def test_worker_exits_with_error_when_tasks_have_leaked_its_connection_pool(harness: ProcessHarness) -> None:
     """An older job that is still running, and that holds one connection, must not hide the leak."""
     worker = harness.worker("--lease", "60", "--shutdown-timeout", "0", settings=SMALL_POOL)

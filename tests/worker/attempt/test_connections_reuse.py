@@ -595,3 +595,13 @@ def test_busy_slot_closes_connection_that_its_jobs_no_longer_use(monkeypatch: py
 
     _, *seen = run(lambda: connections["other"].ensure_connection(), *[wait_and_list_open_connections] * 3)
     assert seen == [["default", "other"], ["default", "other"], ["default"]]
+
+
+def test_query_log_does_not_reach_next_job(settings: Any) -> None:
+    settings.DEBUG = True
+
+    def count_logged_queries() -> int:
+        Order.objects.count()
+        return sum("shop_order" in query["sql"] for query in connection.queries)
+
+    assert run(count_logged_queries, count_logged_queries) == [1, 1]
