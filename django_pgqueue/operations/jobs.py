@@ -49,7 +49,6 @@ from .queues import validate_queue_name
 from .transitions import (
     ANY_GENERATION,
     FETCH_SIZE,
-    LOCK_WAIT,
     RETRY_OPERATION,
     REVOKE_LEASE_OPERATION,
     RUN_NOW_OPERATION,
@@ -244,9 +243,7 @@ def _apply_operation_to_jobs(
         job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
         if job_id is None:
             return JOB_NOT_FOUND
-        return apply_operation_to_job(
-            operation, job_id, generation=generation, by=str(by), within=LOCK_WAIT, using=using
-        )
+        return apply_operation_to_job(operation, job_id, generation=generation, by=str(by), using=using)
     generations, using = _get_job_generations_and_database(
         jobs, using, trust_instances=operation is REVOKE_LEASE_OPERATION
     )

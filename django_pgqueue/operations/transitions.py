@@ -252,68 +252,31 @@ REVOKE_LEASE = f"""
 REVOKE_LEASE_OPERATION = JobOperation(statement=REVOKE_LEASE, states=(State.RUNNING,))
 
 
-def cancel(
-    job_id: int,
-    *,
-    force: bool = False,
-    by: str = "",
-    within: timedelta | None = None,
-    using: str | None = None,
-) -> OperationResult:
-    """Cancel a waiting job, or request that a running job stop.
-
-    A running job becomes cancelled when its worker stops it or its lease expires. `within` limits the wait
-    for the row lock.
-    """
-    return apply_operation_to_job(
-        build_cancel_operation(force=force), job_id, by=by, within=within, using=using
-    )
-
-
-def retry(
-    job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
-) -> OperationResult:
-    """Make a finished job run again, with its attempt count reset and its history kept.
-
-    The job is not changed if it is unfinished, its payload has a `retry_refusal`, or another unfinished job has
-    the same unique key.
-    """
-    return apply_operation_to_job(RETRY_OPERATION, job_id, by=by, within=within, using=using)
-
-
-def run_now(
-    job_id: int, *, by: str = "", within: timedelta | None = None, using: str | None = None
-) -> OperationResult:
-    """Make a scheduled job due immediately, skipping its delay or retry backoff."""
-    return apply_operation_to_job(RUN_NOW_OPERATION, job_id, by=by, within=within, using=using)
-
-
 def apply_operation_to_job(
     operation: JobOperation,
     job_id: int,
     *,
     generation: int = ANY_GENERATION,
     by: str = "",
-    within: timedelta | None = None,
     using: str | None = None,
 ) -> OperationResult:
     """Apply an operation, such as cancel or retry, to one job and return the result.
 
-    `within` is the longest time to wait for the job's row lock. If `generation` (the job's claim counter) is
+    Wait up to LOCK_WAIT for the job's row lock. If `generation` (the job's claim counter) is
     given, a retry or lease revocation is rejected when the job has been claimed again since.
     """
     using = get_queue_database(using)
     generations = {job_id: generation}
 
     def apply_in_transaction() -> Mapping[int, OperationResult]:
-        with atomic_with_lock_timeout(using, within):
+        with atomic_with_lock_timeout(using, LOCK_WAIT):
             return apply_operation(operation, generations, by=by, using=using, wait=True)
 
     for _ in range(_MAX_TRIES):
         try:
             result = run_with_conflict_retry(apply_in_transaction, using).get(job_id)
         except DatabaseError as error:
-            if within is None or not is_lock_timeout(error):
+            if not is_lock_timeout(error):
                 raise
             return JOB_LOCKED
         if result is not None:

@@ -8,11 +8,11 @@ from typing import Any
 from django.test import Client
 from django.utils import timezone
 
+from django_pgqueue import operations
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.monitoring.history import format_timestamp
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
@@ -115,13 +115,13 @@ def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> No
     )
     save_outcome_batch([stopped])
     consumer.release(claim_one("box-2"), delay=timedelta(hours=1))
-    transitions.run_now(job_id, by="anna")
+    operations.run_now(job_id, by="anna")
     consumer.fail(claim_one("box-3"), ValueError("wrong"))
-    transitions.retry(job_id, by="ben")
+    operations.retry(job_id, by="ben")
     consumer.complete(claim_one("box-4"))
-    transitions.retry(job_id, by="cleo")
+    operations.retry(job_id, by="cleo")
     lease = claim_one("box-5")
-    transitions.cancel(job_id, by="dora")
+    operations.cancel(job_id, by="dora")
     consumer.release(lease)
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert get_timeline_titles(page) == [
@@ -147,7 +147,7 @@ def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> No
 
 def test_cancellation_of_waiting_job_appears_once_in_timeline(superuser_client: Client) -> None:
     job_id = new_job()
-    transitions.cancel(job_id, by="anna")
+    operations.cancel(job_id, by="anna")
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert get_timeline_titles(page) == [
         "Enqueued",
@@ -191,8 +191,8 @@ def test_timeline_shows_cancellation_requested_through_raw_sql(
 def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -> None:
     """Events and rejections outlive their job, and TRUNCATE ... RESTART IDENTITY reuses job IDs."""
     job = new_job()
-    transitions.cancel(job, by="anna")
-    transitions.retry(job, by="anna")
+    operations.cancel(job, by="anna")
+    operations.retry(job, by="anna")
     old = claim_one("A")
     expire_and_reclaim(old)
     consumer.complete(old)

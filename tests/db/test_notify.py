@@ -13,11 +13,10 @@ import pytest
 from django.db import OperationalError, connection, transaction
 from django.test import TestCase
 
-from django_pgqueue import task
+from django_pgqueue import operations, task
 from django_pgqueue.db import notify
 from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Job
-from django_pgqueue.operations import transitions
 from testproject.shop.models import Order
 from tests.support.tools import claim_one, new_job, run_concurrently, session
 
@@ -256,13 +255,13 @@ def test_cancelling_running_job_notifies_after_commit(sent, get_notifications):
     running = [new_job(), new_job()]
     for _ in running:
         claim_one()
-    transitions.cancel(new_job())
+    operations.cancel(new_job())
     with transaction.atomic():
-        transitions.cancel(running[0])
+        operations.cancel(running[0])
         assert sent == []
-    transitions.cancel(running[1])
+    operations.cancel(running[1])
     with transaction.atomic():
-        transitions.cancel(running[1])
+        operations.cancel(running[1])
         transaction.set_rollback(True)
     assert sent == [(f"NOTIFY {CANCELLED}", False)] * 2
     assert get_notifications() == [(CANCELLED, "")] * 2

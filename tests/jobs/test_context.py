@@ -5,14 +5,13 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
-from django_pgqueue import JobCancelled, LeaseLost
+from django_pgqueue import JobCancelled, LeaseLost, operations
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from testproject.lab.waiting import until
 from tests.support.holding import build_job_context, heartbeat_running
@@ -46,7 +45,7 @@ def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
     lease = claim_one("C")
     keys.add(get_idempotency_key(lease))
     consumer.complete(lease)
-    transitions.retry(lease.job_id)
+    operations.retry(lease.job_id)
     keys.add(get_idempotency_key(claim_one("D")))
     assert len(keys) == 1
 
@@ -101,7 +100,7 @@ def test_context_check_raises_after_cancellation_is_requested():
     new_job()
     context = build_job_context(claim_one())
     with heartbeat_running(context.claimed_job):
-        assert transitions.cancel(context.job_id).message == "cancellation requested"
+        assert operations.cancel(context.job_id).message == "cancellation requested"
         until(
             lambda: context.claimed_job.is_cancel_requested,
             "the heartbeat detects the cancellation",

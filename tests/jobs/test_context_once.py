@@ -7,12 +7,11 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 
-from django_pgqueue import LeaseLost
+from django_pgqueue import LeaseLost, operations
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Effect, Job
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.holding import LEASE_LOSS_CASES, build_job_context, inject_insert_conflicts
 from tests.support.tools import (
@@ -266,7 +265,7 @@ def test_context_once_calls_function_outside_transaction(context):
 def test_result_saved_by_context_once_survives_manual_retry(context):
     context.once("mail", lambda: "sent")
     consumer.fail(context.claimed_job.lease, ValueError())
-    transitions.retry(context.job_id)
+    operations.retry(context.job_id)
     assert build_job_context(claim_one("B")).once("mail", pytest.fail) == "sent"
     assert json.dumps(Effect.objects.get().result) == '"sent"'
 

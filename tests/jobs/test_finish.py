@@ -5,12 +5,11 @@ from datetime import timedelta
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue import tracebacks
+from django_pgqueue import operations, tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Failure
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
 from tests.support.writes import OUTCOME_WRITES, complete, fail, release
@@ -89,7 +88,7 @@ def test_claim_count_of_a_job_never_decreases():
     assert (lease.generation, lease.attempt) == (2, 1)
     consumer.release(lease, delay=timedelta(hours=1))
     assert counters() == ("scheduled", 2, 0, 2)
-    assert transitions.run_now(job_id).accepted
+    assert operations.run_now(job_id).accepted
     lease = claim_one("c")
     consumer.fail(lease, ValueError(), delay=timedelta(0))
     assert counters() == ("ready", 3, 1, 3)
@@ -97,7 +96,7 @@ def test_claim_count_of_a_job_never_decreases():
     assert (lease.generation, lease.attempt) == (5, 3)
     fail(lease)
     assert counters() == ("failed", 5, 3, 5)
-    assert transitions.retry(job_id).accepted
+    assert operations.retry(job_id).accepted
     assert counters() == ("ready", 5, 0, 5)
     assert claim_one("f").key[:2] == (job_id, 6)
     assert row(job_id).worker_ids == ["a", "b", "c", "d", "e", "f"]
@@ -121,7 +120,7 @@ def test_reclaim_updates_last_attempted_at_but_not_started_at(lease):
 
 @pytest.mark.parametrize("outcome", ["fail_and_retry", "release", "snooze"])
 def test_job_with_cancel_request_is_cancelled_instead_of_requeued(outcome, lease):
-    assert transitions.cancel(lease.job_id).message == "cancellation requested"
+    assert operations.cancel(lease.job_id).message == "cancellation requested"
     assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     job = row(lease.job_id)
     assert job.state == "cancelled"
@@ -132,13 +131,13 @@ def test_job_with_cancel_request_is_cancelled_instead_of_requeued(outcome, lease
 
 @pytest.mark.parametrize(("outcome", "state"), [("complete", "done"), ("fail", "failed")])
 def test_job_that_finishes_despite_cancel_request_is_not_marked_cancelled(outcome, state, lease):
-    transitions.cancel(lease.job_id)
+    operations.cancel(lease.job_id)
     assert OUTCOME_WRITES[outcome](lease) == Verdict.ACCEPTED
     assert row(lease.job_id).state == state
 
 
 def test_cancellation_of_running_job_is_recorded_in_its_failure_history(lease):
-    transitions.cancel(lease.job_id)
+    operations.cancel(lease.job_id)
     error = tracebacks.format_exception_as_text(ValueError("told to stop"))
     (reply,) = save_outcome_batch([outcomes.AttemptOutcome.failed(lease, error, None, "cancelled")])
     assert (reply.verdict, reply.state) == ("accepted", "cancelled")
@@ -155,5 +154,5 @@ def test_invalid_result_leaves_job_running(lease):
 def test_result_is_stored_and_retry_clears_it(lease):
     consumer.complete(lease, {"mail": [1, "é", None]})
     assert row(lease.job_id).result == {"mail": [1, "é", None]}
-    transitions.retry(lease.job_id)
+    operations.retry(lease.job_id)
     assert row(lease.job_id).result is None

@@ -7,13 +7,12 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import tracebacks
+from django_pgqueue import operations, tracebacks
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
@@ -64,7 +63,7 @@ def test_release_without_note_records_event_with_empty_note(lease):
 def test_snooze_event_includes_delay(lease):
     """A release with a delay also counts as a snooze."""
     save_outcome_batch([AttemptOutcome.snoozed(lease, HOUR)])
-    transitions.run_now(lease.job_id)
+    operations.run_now(lease.job_id)
     consumer.release(claim_one("B"), delay=timedelta(seconds=90))
     assert [event for event in events() if event[2] != "run_now"] == [
         (lease.job_id, 1, "snoozed", "A", "for 1:00:00"),
@@ -198,7 +197,7 @@ def test_batch_without_events_needs_no_extra_query():
 
 
 def test_job_returned_to_queue_after_cancel_request_is_cancelled(lease):
-    transitions.cancel(lease.job_id, by="anna")
+    operations.cancel(lease.job_id, by="anna")
     save_outcome_batch([released_after_start(lease)])
     assert row(lease.job_id).state == "cancelled"
     assert [event[2:4] for event in events()] == [("cancel_requested", "anna"), ("released", "A")]

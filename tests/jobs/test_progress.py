@@ -11,6 +11,7 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue import operations
 from django_pgqueue.compat import task_backends
 from django_pgqueue.jobs import claim, finish
 from django_pgqueue.jobs.claim import ClaimSize
@@ -18,7 +19,6 @@ from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.jobs.progress import MAX_NOTE_LENGTH, Progress, get_job_progress, validate_progress
 from django_pgqueue.models import Rejection
-from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject import consumer
 from testproject.lab.waiting import until
@@ -197,7 +197,7 @@ def test_manual_retry_clears_progress() -> None:
     with context.complete():
         pass
     assert stored_progress(job_id) == (0.7, "")
-    transitions.retry(job_id)
+    operations.retry(job_id)
     assert row(job_id).progress is None
 
 

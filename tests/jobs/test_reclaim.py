@@ -7,10 +7,10 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue import operations
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure
-from django_pgqueue.operations import transitions
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs, row
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -41,7 +41,7 @@ def test_only_expired_jobs_that_may_run_again_are_reclaimed():
     orphan = new_job()
     assert len(claim.claim(worker="A", size=ClaimSize(limit=151))) == 151
     for job_id in stopping:
-        transitions.cancel(job_id)
+        operations.cancel(job_id)
     expire(*exhausted, *stopping, orphan)
     assert [lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] == [orphan]
     assert row(healthy[0]).generation == 1

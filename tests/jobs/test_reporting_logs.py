@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.test import override_settings
 
-from django_pgqueue import Backoff, JobContext, task
+from django_pgqueue import Backoff, JobContext, operations, task
 from django_pgqueue.compat import TASKS_PACKAGE, task_finished
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
@@ -158,11 +158,10 @@ def test_worker_that_lost_its_lease_does_not_log_job_failure_again(logs) -> None
 
 
 def test_cancelled_job_logs_warning(logs) -> None:
-    from django_pgqueue.operations import transitions
 
     new_job(task=f"{__name__}.succeed")
     lease = claim_one("A")
-    transitions.cancel(lease.job_id)
+    operations.cancel(lease.job_id)
     Job.objects.update(lease_until="2020-01-01T00:00:00Z")
     finalize_and_report()
     (record,) = [record for record in logs.records if record.levelno >= logging.WARNING]

@@ -2,12 +2,12 @@
 
 import pytest
 
+from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.operations import transitions
 from tests.support.tools import expire, new_jobs, only_rejection, row
 from tests.support.writes import WRITES, every_write
 
@@ -19,7 +19,7 @@ def test_lease_expiry_ends_job_that_may_not_run_again():
     exhausted, cancelled, retryable, healthy = new_jobs(4, max_attempts=2)
     Job.objects.filter(pk=exhausted).update(max_attempts=1)
     claim.claim(worker="A", size=ClaimSize(limit=4))
-    transitions.cancel(cancelled)
+    operations.cancel(cancelled)
     assert maintenance_expire.finalize_exhausted_jobs() == []
     expire(exhausted, cancelled, retryable)
 
@@ -45,7 +45,7 @@ def test_lease_expiry_ends_job_that_may_not_run_again():
 @every_write
 def test_worker_cannot_write_to_job_cancelled_after_its_lease_expired(action, lease):
     """Maintenance finished the job, so the write does not count as already accepted."""
-    transitions.cancel(lease.job_id)
+    operations.cancel(lease.job_id)
     expire(lease.job_id)
     assert maintenance_expire.finalize_exhausted_jobs()[0].state == "cancelled"
     assert WRITES[action](lease) == Verdict.NOT_RUNNING

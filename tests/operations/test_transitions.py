@@ -6,7 +6,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
-from django_pgqueue import Backoff, JobContext, task
+from django_pgqueue import Backoff, JobContext, operations, task
 from django_pgqueue.constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, State, Verdict
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs import reclaim
@@ -14,8 +14,7 @@ from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.operations import transitions
-from django_pgqueue.operations.transitions import retry
+from django_pgqueue.operations import retry
 from testproject import consumer
 from testproject.consumer import fail
 from tests.support.tools import (
@@ -32,7 +31,7 @@ from tests.worker.batches import run_until_all_finished, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-OPERATIONS = {"cancel": transitions.cancel, "retry": transitions.retry, "run_now": transitions.run_now}
+OPERATIONS = {"cancel": operations.cancel, "retry": operations.retry, "run_now": operations.run_now}
 
 
 def create_job_in_state(state):
@@ -50,7 +49,7 @@ def create_job_in_state(state):
     elif state == State.FAILED:
         consumer.fail(lease, ValueError())
     elif state == State.CANCELLED:
-        transitions.cancel(job_id)
+        operations.cancel(job_id)
         consumer.release(lease)
     assert row(job_id).state == state
     return job_id
@@ -153,8 +152,8 @@ def test_operation_and_event_are_atomic(operation):
 
 def test_each_request_to_cancel_a_running_job_is_recorded():
     job_id = create_job_in_state("running")
-    transitions.cancel(job_id, by="anna")
-    transitions.cancel(job_id, by="ben")
+    operations.cancel(job_id, by="anna")
+    operations.cancel(job_id, by="ben")
     assert list(Event.objects.order_by("pk").values_list("actor", flat=True)) == ["anna", "ben"]
 
 
@@ -167,7 +166,7 @@ def test_event_timestamp_is_taken_after_lock_wait():
             " WHERE id = %s",
             [job_id],
         )
-        operator = DatabaseThread(lambda: transitions.cancel(job_id))
+        operator = DatabaseThread(lambda: operations.cancel(job_id))
         wait_until_blocked(operator.pid)
         owner.execute(
             "UPDATE django_pgqueue_job SET state = 'ready', finished_at = NULL, enqueued_at = clock_timestamp()"
@@ -188,7 +187,7 @@ def test_event_timestamp_is_taken_after_lock_wait():
 )
 def test_actor_name_is_sanitized_and_truncated(name):
     job_id = create_job_in_state("ready")
-    assert transitions.cancel(job_id, by=name).accepted
+    assert operations.cancel(job_id, by=name).accepted
     actor = Event.objects.get().actor
     assert actor == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
@@ -200,7 +199,7 @@ def test_retry_resets_attempts_but_keeps_claim_counter_and_history():
     consumer.fail(expire_and_reclaim(old, "B"), ValueError("again"))
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 2)
 
-    assert transitions.retry(job_id).accepted
+    assert operations.retry(job_id).accepted
     job = row(job_id)
     assert (job.state, job.attempts, job.generation) == ("ready", 0, 2)
     assert job.finished_at is job.cancel_requested_at is job.lease_until is job.result is None
@@ -218,7 +217,7 @@ def test_previous_worker_cannot_update_manually_retried_job():
     lease = claim_one()
     expire(job_id)
     maintenance_expire.finalize_exhausted_jobs()
-    transitions.retry(job_id)
+    operations.retry(job_id)
     assert consumer.complete(lease) == Verdict.NOT_RUNNING
     assert consumer.fail(lease, ValueError()) == Verdict.NOT_RUNNING
     assert consumer.release(lease) == Verdict.NOT_RUNNING
@@ -227,7 +226,7 @@ def test_previous_worker_cannot_update_manually_retried_job():
 
 def test_retry_clears_cancel_request():
     job_id = create_job_in_state("cancelled")
-    transitions.retry(job_id)
+    operations.retry(job_id)
     lease = claim_one()
     assert consumer.renew([lease]).cancel_requested == frozenset()
     assert consumer.release(lease) == Verdict.ACCEPTED
@@ -236,9 +235,9 @@ def test_retry_clears_cancel_request():
 
 def test_second_cancel_request_keeps_the_time_of_the_first():
     job_id = create_job_in_state("running")
-    transitions.cancel(job_id)
+    operations.cancel(job_id)
     first = row(job_id).cancel_requested_at
-    assert transitions.cancel(job_id).message == "cancellation requested"
+    assert operations.cancel(job_id).message == "cancellation requested"
     assert row(job_id).cancel_requested_at == first
 
 
@@ -246,7 +245,7 @@ def test_heartbeat_reports_cancel_request():
     job_id = new_job()
     lease = claim_one()
     assert consumer.renew([lease]).cancel_requested == frozenset()
-    transitions.cancel(job_id)
+    operations.cancel(job_id)
     reply = consumer.renew([lease])
     assert reply.renewed == reply.cancel_requested == {lease.key}
 
@@ -254,7 +253,7 @@ def test_heartbeat_reports_cancel_request():
 def test_expired_lease_with_cancel_request_is_not_reclaimed():
     job_id = new_job()
     claim_one()
-    transitions.cancel(job_id)
+    operations.cancel(job_id)
     expire(job_id)
     assert reclaim.reclaim(worker="B") == []
     assert [job.state for job in maintenance_expire.finalize_exhausted_jobs()] == ["cancelled"]
@@ -264,7 +263,7 @@ def test_run_now_skips_backoff_and_keeps_attempt_count():
     job_id = new_job()
     consumer.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
     assert jobs_claim.claim(worker="B") == []
-    assert transitions.run_now(job_id).accepted
+    assert operations.run_now(job_id).accepted
     lease = claim_one("B")
     assert (lease.generation, lease.attempt) == (2, 2)
 
@@ -286,7 +285,7 @@ def finish_job(state, job_id):
         expire(job_id)
         maintenance_expire.finalize_exhausted_jobs()
     elif state == "cancelled":
-        transitions.cancel(job_id)
+        operations.cancel(job_id)
     elif state == "failed":
         consumer.fail(claim_one(), ValueError())
     else:
@@ -301,12 +300,12 @@ def test_retrying_finished_job_reports_conflict_if_its_unique_key_was_reused(sta
     second = enqueue(UNIQUE_REQUEST)
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
-    reply = transitions.retry(first.job_id)
+    reply = operations.retry(first.job_id)
     assert (reply.accepted, reply.message) == (False, "another unfinished job has the same unique key")
     assert row(first.job_id).state in FINISHED_STATES
 
-    transitions.cancel(second.job_id)
-    assert transitions.retry(first.job_id).accepted
+    operations.cancel(second.job_id)
+    assert operations.retry(first.job_id).accepted
     assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
 
 
@@ -331,7 +330,7 @@ def test_retry_key_conflict_leaves_caller_transaction_usable():
     finish_job("done", first.job_id)
     enqueue(UNIQUE_REQUEST)
     with transaction.atomic():
-        assert not transitions.retry(first.job_id).accepted
+        assert not operations.retry(first.job_id).accepted
         other = new_job()
     assert row(other).state == "ready"
 

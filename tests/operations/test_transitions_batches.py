@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 from django.db import transaction
 
+from django_pgqueue import operations
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
@@ -54,14 +55,14 @@ def test_bulk_retry_skips_job_whose_duplicate_is_being_enqueued() -> None:
         assert apply_to_all_jobs(RETRY_OPERATION) == {"ready": 6, "the job's row is locked; try again": 1}
         assert {row(job_id).state for job_id in others} == {"ready"}
         other.commit()
-    assert transitions.retry(keyed).message == "another unfinished job has the same unique key"
+    assert operations.retry(keyed).message == "another unfinished job has the same unique key"
 
 
 def test_retry_reports_conflict_with_concurrently_committed_key() -> None:
     keyed = create_failed_job(unique_key="k")
     with session() as other:
         other.execute(INSERT, ["k"])
-        retrying = DatabaseThread(lambda: transitions.retry(keyed))
+        retrying = DatabaseThread(lambda: operations.retry(keyed))
         wait_until_blocked(retrying.pid)
         other.commit()
     assert retrying.result().message == "another unfinished job has the same unique key"

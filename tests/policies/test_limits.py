@@ -17,7 +17,6 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.operations import transitions
 from django_pgqueue.policies.limits import (
     BlockedJobScanner,
     LimitStatePruner,
@@ -438,7 +437,7 @@ def test_workers_are_notified_when_concurrency_limit_has_room_again(monkeypatch)
     monkeypatch.setattr(notify, "THROTTLE_SECONDS", 0.0)
     (job, _) = create_blocked_jobs(2, "it's", concurrency=1)
     run_unblock("it's")
-    transitions.cancel(job)
+    operations.cancel(job)
     assert sent == ["django_pgqueue_blocked, '\nit''s'"]
 
 

@@ -9,12 +9,12 @@ from typing import Any
 
 from django.db import connection, connections
 
+from django_pgqueue import operations
 from django_pgqueue.jobs.claimed_job import ClaimedJob
 from django_pgqueue.jobs.context import JobContext
 from django_pgqueue.jobs.lease import Lease, seconds_since_boot
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
-from django_pgqueue.operations import transitions
 from django_pgqueue.worker.heartbeat import Heartbeat
 from testproject import consumer
 from testproject.lab.proxy import Proxy, Trap
@@ -41,7 +41,7 @@ def exhaust_attempts(lease: Lease) -> None:
 
 
 def confirm_cancel(lease: Lease) -> None:
-    transitions.cancel(lease.job_id)
+    operations.cancel(lease.job_id)
     expire(lease.job_id)
     maintenance_expire.finalize_exhausted_jobs()
 

@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.tools import claim_one, expire, expire_and_reclaim, row
 
@@ -115,12 +115,12 @@ LEASE_LOSS_CASES = {
         "running",
     ),
     "done and retried by an operator": (
-        lambda lease: (complete(lease), transitions.retry(lease.job_id)),
+        lambda lease: (complete(lease), operations.retry(lease.job_id)),
         "not_running",
         "ready",
     ),
     "done, retried by an operator and claimed": (
-        lambda lease: (complete(lease), transitions.retry(lease.job_id), claim_one("B")),
+        lambda lease: (complete(lease), operations.retry(lease.job_id), claim_one("B")),
         "superseded",
         "running",
     ),

@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from django_pgqueue import Backoff, Limit, Rate, task
+from django_pgqueue import Backoff, Limit, Rate, operations, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
-from django_pgqueue.operations import transitions
 from django_pgqueue.tasks.base import decode_execution_option_overrides
 from django_pgqueue.worker.attempt.executor import JobExecutor
 from tests.support.tools import claim_one
@@ -95,7 +94,7 @@ def test_job_overrides_still_apply_after_manual_retry() -> None:
         assert (claimed_job.options.timeout, claimed_job.lease.duration) == (3600, timedelta(minutes=2))
         assert outcome is not None and outcome.delay == timedelta(minutes=7)
         Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
-        assert transitions.retry(int(result.id)).accepted
+        assert operations.retry(int(result.id)).accepted
 
 
 @pytest.mark.django_db(transaction=True)

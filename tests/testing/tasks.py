@@ -10,8 +10,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import close_old_connections, connections, transaction
 
-from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, task
-from django_pgqueue.operations import transitions
+from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, operations, task
 from testproject import consumer
 from testproject.shop.models import Order
 
@@ -181,7 +180,7 @@ def reenqueue_itself(left: int) -> None:
 def cancel_itself(context: JobContext, by: str) -> None:
     """Check for cancellation before and after requesting it."""
     context.check()
-    transitions.cancel(context.job_id, by=by)
+    operations.cancel(context.job_id, by=by)
     context.check()
     log.append("it went on")
 
@@ -190,6 +189,6 @@ def cancel_itself(context: JobContext, by: str) -> None:
 async def cancel_itself_async(context: JobContext, by: str) -> None:
     """Async version of `cancel_itself`."""
     context.check()
-    await sync_to_async(transitions.cancel)(context.job_id, by=by)
+    await sync_to_async(operations.cancel)(context.job_id, by=by)
     context.check()
     log.append("it went on")

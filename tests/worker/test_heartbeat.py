@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue import operations
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.operations import transitions
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.support.holding import build_job_context, heartbeat_running
@@ -101,7 +101,7 @@ def test_every_heartbeat_reports_pending_cancellation():
         first = other.claimed_job.validity.deadline
         until(lambda: other.claimed_job.validity.deadline > first, "a heartbeat has run", within=WAIT_TIMEOUT)
         assert callbacks == []
-        transitions.cancel(target.job_id)
+        operations.cancel(target.job_id)
         until(lambda: len(callbacks) > 1, "the cancellation is reported repeatedly", within=WAIT_TIMEOUT)
     assert set(callbacks) == {True}
     assert not other.claimed_job.is_cancel_requested

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_pgqueue.operations import transitions
+from django_pgqueue import operations
 
 from .. import invariants, sql_markers
 from ..context import ScenarioContext
@@ -54,8 +54,8 @@ def cancel_running(lab: ScenarioContext) -> None:
     lab.enqueue("polite")
     lab.worker("A")
     lab.wait_for_checkpoint(1)
-    reply = transitions.cancel(1, using=ALIAS)
-    lab.record.call("transitions.cancel(1)", reply.message)
+    reply = operations.cancel(1, using=ALIAS)
+    lab.record.call("operations.cancel(1)", reply.message)
     lab.check("cancellation is requested", reply.message == "cancellation requested", reply.message)
     lab.wait_for_state(1, "cancelled", 1)
     rows = lab.observer.run("SELECT kind, generation FROM django_pgqueue_failure")

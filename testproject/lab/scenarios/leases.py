@@ -8,12 +8,12 @@ from typing import Any
 
 from django.db import connections, transaction
 
+from django_pgqueue import operations
 from django_pgqueue.constants import LEASE, FencingMode
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import JobSelection
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
-from django_pgqueue.operations import transitions
 from testproject import consumer
 
 from .. import invariants
@@ -107,7 +107,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
     replies: list[Any] = []
 
     def cancel() -> None:
-        replies.append(transitions.cancel(1, using=ALIAS).message)
+        replies.append(operations.cancel(1, using=ALIAS).message)
         connections[ALIAS].close()
 
     with transaction.atomic(using=ALIAS):
@@ -116,12 +116,12 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
         lab.wait_for_query(
-            "transitions.cancel(1) waits for the claim's row lock",
+            "operations.cancel(1) waits for the claim's row lock",
             "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() "
             "AND wait_event_type = 'Lock' AND query LIKE '%%cancel_requested_at%%')",
         )
     canceller.join(20)
-    lab.record.call("transitions.cancel(1)", replies)
+    lab.record.call("operations.cancel(1)", replies)
     lab.check(
         "the claim committed first, so cancellation is requested",
         replies == ["cancellation requested"],

@@ -40,7 +40,6 @@ from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.maintenance.promote import promote_due_jobs, seconds_until_next_due_job
 from django_pgqueue.maintenance.prune import get_retention_rules
 from django_pgqueue.models import Event, Job, Queue
-from django_pgqueue.operations import transitions
 from django_pgqueue.operations.transitions import RETRY_OPERATION, apply_operation, build_cancel_operation
 from django_pgqueue.policies import queues
 from django_pgqueue.tracebacks import FormattedException
@@ -541,7 +540,7 @@ def test_enqueue_touches_few_database_pages(buffer_counts):
     assert not plan.scans_the_table
 
 
-@pytest.mark.parametrize("operation", [transitions.cancel, transitions.run_now], ids=["cancel", "run_now"])
+@pytest.mark.parametrize("operation", [operations.cancel, operations.run_now], ids=["cancel", "run_now"])
 def test_single_job_operation_uses_primary_key(operation, buffer_counts):
     job_id = DONE + RUNNING + READY + 100
     plan = get_plan(lambda: operation(job_id, using=LARGE_DB))

@@ -24,7 +24,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from django_pgqueue import tracebacks
+from django_pgqueue import operations, tracebacks
 from django_pgqueue.constants import FailureKind, JobWriteKind
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs import claim as jobs_claim
@@ -38,7 +38,6 @@ from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Rejection
 from django_pgqueue.models import Job as Row
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.property.connections import ConnectionThread
@@ -405,7 +404,7 @@ class JobStateMachine(RuleBasedStateMachine):
         job = self.pick_job(pick, *FINISHED, *UNFINISHED)
         if job is not None:
             expected = job.cancel()
-            reply = self.run_on(number, lambda: transitions.cancel(job.id))
+            reply = self.run_on(number, lambda: operations.cancel(job.id))
             assert reply.accepted is (expected is not None)
             assert reply.message == (expected or f"the job has already finished as {job.state}")
 
@@ -420,7 +419,7 @@ class JobStateMachine(RuleBasedStateMachine):
             and job.unique_key_applies
             and self.is_taken(job.unique_key, but=job.id)
         )
-        reply = self.run_on(number, lambda: transitions.retry(job.id))
+        reply = self.run_on(number, lambda: operations.retry(job.id))
         assert reply.accepted is (job.state in FINISHED and not taken)
         if reply.accepted:
             job.retry()
@@ -430,7 +429,7 @@ class JobStateMachine(RuleBasedStateMachine):
     def run_now(self, number: int, pick: int) -> None:
         job = self.pick_job(pick, "scheduled", "ready", "running", "done")
         if job is not None:
-            reply = self.run_on(number, lambda: transitions.run_now(job.id))
+            reply = self.run_on(number, lambda: operations.run_now(job.id))
             assert reply.accepted is (job.state == "scheduled")
             if reply.accepted:
                 job.becomes_due()

@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 from django.db import transaction
 
+from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Rejection
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from tests.support.tools import (
     DatabaseThread,
@@ -31,7 +31,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     job_ids = [new_job(queue=f"q{number}") for number in range(ROUNDS)]
     replies, claims = run_in_lockstep(
         ROUNDS,
-        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: operations.cancel(job_ids[number]),
         lambda number: claim.claim(worker="A", selection=JobSelection(queues=[f"q{number}"])),
     )
     messages = Counter(reply.message for reply in replies)
@@ -55,7 +55,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", size=ClaimSize(limit=ROUNDS))}
     replies, verdicts = run_in_lockstep(
         ROUNDS,
-        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: operations.cancel(job_ids[number]),
         lambda number: consumer.complete(leases[job_ids[number]], "result"),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
@@ -78,7 +78,7 @@ def test_cancellation_succeeds_while_worker_returns_job_to_queue():
     leases = {lease.job_id: lease for lease in claim.claim(worker="A", size=ClaimSize(limit=ROUNDS))}
     replies, verdicts = run_in_lockstep(
         ROUNDS,
-        lambda number: transitions.cancel(job_ids[number]),
+        lambda number: operations.cancel(job_ids[number]),
         lambda number: consumer.release(leases[job_ids[number]]),
     )
     assert set(verdicts) == {Verdict.ACCEPTED}
@@ -91,7 +91,7 @@ def test_cancellation_succeeds_while_worker_returns_job_to_queue():
 def test_claim_skips_job_with_uncommitted_cancellation():
     job_id = new_job()
     with transaction.atomic():
-        assert transitions.cancel(job_id).message == "cancelled"
+        assert operations.cancel(job_id).message == "cancelled"
         assert DatabaseThread(lambda: claim.claim(worker="A")).result() == []
     assert claim.claim(worker="A") == []
 
@@ -100,7 +100,7 @@ def test_cancelling_job_that_is_being_claimed_asks_its_worker_to_stop():
     job_id = new_job()
     with transaction.atomic():
         lease = claim_one()
-        cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
+        cancelling = DatabaseThread(lambda: operations.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     assert cancelling.result().message == "cancellation requested"
     assert consumer.renew([lease]).cancel_requested == {lease.key}
@@ -111,7 +111,7 @@ def test_cancelling_job_that_is_being_completed_reports_it_already_finished():
     lease = claim_one()
     with transaction.atomic():
         consumer.complete(lease)
-        cancelling = DatabaseThread(lambda: transitions.cancel(job_id))
+        cancelling = DatabaseThread(lambda: operations.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     reply = cancelling.result()
     assert (reply.accepted, reply.message) == (False, "the job has already finished as done")
@@ -121,8 +121,8 @@ def test_concurrent_retries_of_same_job_apply_once():
     job_id = new_job()
     consumer.complete(claim_one())
     with transaction.atomic():
-        assert transitions.retry(job_id).accepted
-        second = DatabaseThread(lambda: transitions.retry(job_id))
+        assert operations.retry(job_id).accepted
+        second = DatabaseThread(lambda: operations.retry(job_id))
         wait_until_blocked(second.pid)
     reply = second.result()
     assert (reply.accepted, reply.message) == (False, "the job is ready")

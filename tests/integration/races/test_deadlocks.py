@@ -8,13 +8,13 @@ import pytest
 from django.db import connection, transaction
 from django.db.utils import DatabaseError
 
+from django_pgqueue import operations
 from django_pgqueue.db.errors import get_sqlstate, retry_on_conflict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.operations import transitions
 from django_pgqueue.tracebacks import format_exception_as_text
 from testproject import consumer
 from testproject.shop.models import Order
@@ -61,7 +61,7 @@ def test_deadlocked_queue_transactions_are_retried_and_apply_once():
                 )
                 if first_run:
                     barrier.wait(WAIT_TIMEOUT.total_seconds())
-                return transitions.cancel(other.job_id)
+                return operations.cancel(other.job_id)
 
         return retry_after_winner(work, committed)
 
@@ -157,8 +157,8 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
     def operate(number):
         promote_due_jobs(limit=50)
         for job_id in job_ids[number::40]:
-            transitions.cancel(job_id)
-            transitions.retry(job_id)
+            operations.cancel(job_id)
+            operations.retry(job_id)
 
     run_concurrently(
         repeat_recording_errors(claim_and_abandon),

@@ -77,9 +77,9 @@ def test_manual_retry_skips_job_that_ran_again_since_it_was_selected(
 ) -> None:
     consumer.fail(lease, ValueError(), delay=None)
     snapshots = list(transitions.iter_job_generations(Job.objects.filter(state="failed"), "default"))
-    assert transitions.retry(lease.job_id)
+    assert operations.retry(lease.job_id)
     assert consumer.complete(claim_one("B")) == "accepted"
     (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
-    assert transitions.retry(lease.job_id), "a retry by ID should use the job's current state"
+    assert operations.retry(lease.job_id), "a retry by ID should use the job's current state"

@@ -10,6 +10,7 @@ import pytest
 from django.db import connection
 from django.db.models.functions import Now
 
+from django_pgqueue import operations
 from django_pgqueue.constants import MAX_WORKER_IDS, RETRY_DELAY
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
@@ -26,7 +27,6 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.operations import transitions
 from testproject import consumer
 from testproject.lab.queue_invariants import INVARIANTS, find_violations
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs
@@ -244,16 +244,16 @@ def populate_queue() -> None:
     consumer.release(claim_one("A"))
     snoozed = claim_one("A")
     consumer.release(snoozed, delay=RETRY_DELAY.maximum)
-    transitions.run_now(snoozed.job_id)
-    transitions.cancel(claim_one("A").job_id)
+    operations.run_now(snoozed.job_id)
+    operations.cancel(claim_one("A").job_id)
     expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
     maintenance_expire.finalize_exhausted_jobs()
     new_job(max_attempts=1)
     exhausted = claim_one("A")
     expire(exhausted.job_id)
     maintenance_expire.finalize_exhausted_jobs()
-    transitions.retry(exhausted.job_id)
-    transitions.cancel(new_job())
+    operations.retry(exhausted.job_id)
+    operations.cancel(new_job())
     new_jobs(3)
     claim.claim(worker="A", size=ClaimSize(limit=2))
     new_job(state="scheduled")

@@ -15,7 +15,7 @@ from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.reclaim import reclaim
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
-from django_pgqueue.operations.transitions import cancel, retry
+from django_pgqueue.operations import cancel, retry
 from testproject.consumer import complete, fail, release
 from testproject.shop.models import Order
 from tests.worker.batches import count_starts, record_start, run_until_all_finished, run_worker, succeed

@@ -17,7 +17,7 @@ from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
-from django_pgqueue.operations.transitions import retry
+from django_pgqueue.operations import retry
 from django_pgqueue.worker.attempt import loader
 from django_pgqueue.worker.attempt.loader import (
     TaskNotFound,

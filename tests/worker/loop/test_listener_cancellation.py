@@ -12,12 +12,12 @@ import pytest
 from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue import operations
 from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.claimed_job import AttemptOptions, ClaimedJob, CommittedResult
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Rejection
-from django_pgqueue.operations import transitions
 from django_pgqueue.worker.attempt.failures import build_cancelled_outcome
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop.listener import CANCEL_RETRY_SECONDS, CancellationHandler
@@ -73,7 +73,7 @@ def harness() -> Iterator[CancellationHarness]:
 
 
 def request_cancellation(claimed_job: ClaimedJob, *, by_force: bool = False) -> None:
-    transitions.cancel(claimed_job.lease.job_id, force=by_force)
+    operations.cancel(claimed_job.lease.job_id, force=by_force)
 
 
 def test_no_query_runs_until_cancellation_check_is_requested(harness: CancellationHarness) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_pgqueue.operations import transitions
+from django_pgqueue import operations
 from tests.support.harness import ProcessHarness, Worker
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
 
@@ -16,7 +16,7 @@ JOB_CANCELLED = "django_pgqueue.exceptions.JobCancelled"
 
 
 def cancel(job: int, *, by_force: bool = False) -> None:
-    assert transitions.cancel(job, force=by_force).message == "cancellation requested"
+    assert operations.cancel(job, force=by_force).message == "cancellation requested"
 
 
 def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:

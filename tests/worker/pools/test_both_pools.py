@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from django_pgqueue import operations
 from tests.support.harness import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
 
@@ -140,12 +141,11 @@ def test_each_outcome_is_logged_once_in_worker_format(harness: ProcessHarness, s
 
 
 def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, start: StartWorker) -> None:
-    from django_pgqueue.operations import transitions
 
     job = enqueue(harness, "check_until_stopped")
     start("--lease", "6")
     harness.wait_note("started", job)
-    assert transitions.cancel(job).message == "cancellation requested"
+    assert operations.cancel(job).message == "cancellation requested"
     harness.wait_state(job, "cancelled", 5)
     assert harness.failures(job) == [(1, "cancelled", "django_pgqueue.exceptions.JobCancelled")]
 
