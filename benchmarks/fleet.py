@@ -7,7 +7,6 @@ exclude transaction control statements.
 from __future__ import annotations
 
 import subprocess
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -131,14 +130,14 @@ def run_fleet(bench: BenchmarkRun, workers: int, *flags: str) -> Iterator[tuple[
             "the workers have started",
             within=TIMEOUT,
         )
-        threading.Event().wait(WARM_UP_SECONDS)
+        time.sleep(WARM_UP_SECONDS)
         yield project, connection
 
 
 def measure_idle_load(connection: psycopg.Connection, seconds: float) -> Load:
     """Return the load on the database while no jobs are enqueued."""
     before = read_totals(connection)
-    threading.Event().wait(seconds)
+    time.sleep(seconds)
     return read_totals(connection, since=before)
 
 

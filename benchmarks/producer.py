@@ -6,7 +6,6 @@ arrive as a Poisson process.
 
 import random
 import sys
-import threading
 import time
 
 import django
@@ -24,11 +23,11 @@ def main(count: str, interval: str, spacing: str) -> None:
         offsets = sorted(random.uniform(0, duration) for _ in range(int(count)))
     print("started", flush=True)
     started_at = time.monotonic()
-    threading.Event().wait(0.05)  # Let the benchmark read its counters before the first job.
+    time.sleep(0.05)  # Let the benchmark read its counters before the first job.
     for offset in offsets:
-        threading.Event().wait(started_at + offset - time.monotonic())
+        time.sleep(max(started_at + offset - time.monotonic(), 0))
         noop.enqueue("")
-    threading.Event().wait(started_at + duration - time.monotonic())
+    time.sleep(max(started_at + duration - time.monotonic(), 0))
     print("finished", flush=True)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import random
 import re
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -156,7 +155,7 @@ def retry_on_conflict(work: Callable[[], T]) -> T:
         except (OperationalError, NotSupportedError) as error:
             if not is_transaction_conflict(error) or attempt == MAX_CONFLICT_ATTEMPTS - 1:
                 raise
-            threading.Event().wait(random.uniform(0.005, 0.02) * 2**attempt)
+            time.sleep(random.uniform(0.005, 0.02) * 2**attempt)
     raise AssertionError("unreachable")
 
 

@@ -10,7 +10,6 @@ an error, because the fence cannot protect them (`jobs.cross_database`).
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -318,7 +317,7 @@ def _was_completion_committed(claimed_job: ClaimedJob, action: JobWriteKind, pid
                     [claimed_job.lease], action, using=claimed_job.using
                 )
         except (OperationalError, InterfaceError):
-            threading.Event().wait(RECONNECT_INTERVAL_SECONDS)
+            time.sleep(RECONNECT_INTERVAL_SECONDS)
             continue
         return rejection is not None and rejection.verdict == Verdict.ALREADY_ACCEPTED
     return False

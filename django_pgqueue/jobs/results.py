@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
@@ -183,7 +183,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         """
         poller = self._create_poller(timeout)
         while (pause := poller.poll()) is not None:
-            threading.Event().wait(pause)
+            time.sleep(pause)
         self.refresh()
         return self
 

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -55,7 +54,7 @@ class WorkerReloader:
                     f"The worker exited with status {exit_code}. Waiting for a file change to restart it.\n"
                 )
                 while not self._poll_for_changes() and not self._is_stopping:
-                    threading.Event().wait(self._poll_seconds)
+                    time.sleep(self._poll_seconds)
                 if self._is_stopping:
                     return exit_code
 

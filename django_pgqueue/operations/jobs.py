@@ -17,7 +17,7 @@ the project's foreign keys.
 
 from __future__ import annotations
 
-import threading
+import time
 from array import array
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -342,7 +342,7 @@ def delete_in_batches(
     count = 0
     try:
         for pause in LOCK_RETRY_DELAYS:
-            threading.Event().wait(pause)
+            time.sleep(pause)
             locked: list[int] = []
             for start in range(0, len(ids), DELETE_BATCH_SIZE):
                 batch = ids[start : start + DELETE_BATCH_SIZE]

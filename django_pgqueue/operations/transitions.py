@@ -10,7 +10,6 @@ cancellation calls for, if any. `{wait}` is empty or `SKIP LOCKED`.
 
 from __future__ import annotations
 
-import threading
 import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -281,7 +280,7 @@ def apply_operation_to_job(
             return JOB_LOCKED
         if result is not None:
             return result
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
     return JOB_LOCKED
 
 
@@ -596,7 +595,7 @@ def apply_operation_in_batches(
         yield results
     deadline, pause = time.monotonic() + within.total_seconds(), 0.01
     while waiting and time.monotonic() < deadline:
-        threading.Event().wait(pause)
+        time.sleep(pause)
         pause = min(pause * 2, 0.5)
         pending = iter(list(waiting.items()))
         while batch := dict(islice(pending, BATCH_SIZE)):

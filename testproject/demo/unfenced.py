@@ -10,7 +10,7 @@ duplicate email: that requires an idempotency key, which this queue also lacks.
 """
 
 import os
-import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -86,7 +86,7 @@ def run_worker(lease: timedelta, log: Callable[[str], object]) -> None:
             log(JOB_STARTED_MESSAGE)
             _send_receipt(job_id, order)
         if not claimed:
-            threading.Event().wait(0.1)
+            time.sleep(0.1)
 
 
 def _send_receipt(job_id: int, order: Order) -> None:

@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
@@ -72,7 +73,7 @@ class Worker:
             params = {"worker": self._name, "lease": LEASE_SECONDS}
             claimed = self._session.execute(CLAIM, params).fetchone()
             if claimed is None:
-                threading.Event().wait(POLL_SECONDS)
+                time.sleep(POLL_SECONDS)
                 continue
             claim = Attempt(id=claimed[0], attempt=claimed[1], worker=self._name, lease=LEASE_SECONDS)
             try:
@@ -145,7 +146,7 @@ class Worker:
         while not self._session.execute("SELECT FROM lab_gates WHERE name = %s", gate).rowcount:
             if lost is not None and lost.is_set():
                 return
-            threading.Event().wait(GATE_POLL_SECONDS)
+            time.sleep(GATE_POLL_SECONDS)
             if os.getppid() == 1:
                 sys.exit("The lab process has exited.")
 

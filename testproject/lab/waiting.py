@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -38,4 +37,4 @@ def until(
 
 def pause(seconds: float) -> None:
     """Sleep for `seconds`. To wait for a condition, use `until()` instead."""
-    threading.Event().wait(seconds)
+    time.sleep(seconds)

@@ -1,6 +1,6 @@
 """Render a receipt as a PDF, and mail it."""
 
-import threading
+import time
 
 from django.core.mail import EmailMessage
 
@@ -13,7 +13,7 @@ def render(order: Order) -> bytes:
     # A module-level import would add a quarter of a second to every management command.
     from fpdf import FPDF
 
-    threading.Event().wait(order.rendering_seconds)
+    time.sleep(order.rendering_seconds)
     page = FPDF(format=(148, 210))
     page.set_title(f"Receipt {order.number}")
     page.add_page()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -159,7 +158,7 @@ def test_notifications_are_throttled(sent):
         noop.enqueue()
     seconds = time.monotonic() - started
     assert 1 <= len(sent) <= 1 + seconds / notify.THROTTLE_SECONDS
-    threading.Event().wait(notify.THROTTLE_SECONDS)
+    time.sleep(notify.THROTTLE_SECONDS)
     before = len(sent)
     noop.enqueue()
     assert len(sent) == before + 1
@@ -201,7 +200,7 @@ def test_notification_is_sent_if_throttle_period_ends_before_commit(sent):
     noop.enqueue()
     with transaction.atomic():
         noop.enqueue()
-        threading.Event().wait(notify.THROTTLE_SECONDS)
+        time.sleep(notify.THROTTLE_SECONDS)
     assert len(sent) == 2
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from unittest import mock
@@ -178,7 +179,7 @@ def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() 
             def leave_it_open() -> None:
                 with connections["default"].cursor() as cursor:
                     cursor.execute("BEGIN")
-                    threading.Event().wait(2)
+                    time.sleep(2)
                     cursor.execute("SELECT 1")
 
             error = service.run_with_connection(leave_it_open)

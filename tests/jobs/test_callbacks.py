@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import threading
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -48,7 +48,7 @@ def succeed() -> None:
 @task(on_failure=report, max_attempts=1, timeout=timedelta(seconds=0.2))
 def hang() -> None:
     while True:
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
 
 
 @task(on_failure=report, max_attempts=1)

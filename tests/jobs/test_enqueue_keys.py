@@ -1,6 +1,7 @@
 """Tests for unique keys, which allow at most one unfinished job per key."""
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -287,7 +288,7 @@ def wait_for_blocked_insert() -> None:
             )
             if cursor.fetchone()[0]:
                 return
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
     raise AssertionError("Timed out waiting for an INSERT to block on a lock.")
 
 

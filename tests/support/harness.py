@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -302,7 +301,7 @@ class ProcessHarness:
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             assert condition(), what
-            threading.Event().wait(0.05)
+            time.sleep(0.05)
 
     def logs(self) -> str:
         """Return the end of each worker's log, for use in assertion messages."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
@@ -56,7 +57,7 @@ class Faulty(Middleware):
     def wrap_attempt(self, attempt: RunningAttempt) -> Iterator[None]:
         fault = attempt.context.headers.get("fault")
         while fault == "hang":
-            threading.Event().wait(0.01)
+            time.sleep(0.01)
         if fault == "before":
             raise SystemExit
         with suppress(ValueError):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from datetime import timedelta
-from threading import Event
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -126,7 +126,7 @@ def duplicate(number: str) -> None:
 @task(timeout=timedelta(milliseconds=100))
 def slow() -> None:
     """Take longer than allowed."""
-    Event().wait(0.11)
+    time.sleep(0.11)
 
 
 @task(takes_context=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from datetime import timedelta
 
 import pytest
@@ -49,7 +50,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
         memory_mb[0] = 120
         until(worker._stopping.is_set, "the worker is stopping", within=WAIT_TIMEOUT)
         run_until_signalled.enqueue()
-        threading.Event().wait(0.5)  # far more than its shutdown timeout
+        time.sleep(0.5)  # far more than its shutdown timeout
         assert Job.objects.filter(state="running").count() == 1
     finally:
         may_end.set()

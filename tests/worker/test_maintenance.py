@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 
 import psycopg
@@ -69,7 +68,7 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     with harness.connect() as other_connection, other_connection.transaction():
         other_connection.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         running = DatabaseThread(runner.run)
-        threading.Event().wait(1.5)
+        time.sleep(1.5)
         assert 2 <= len(runs) < 20
     harness.wait_state(job, "ready", seconds=5)
     runner.stop()

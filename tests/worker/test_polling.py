@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -228,7 +229,7 @@ def test_fleet_starts_both_of_two_jobs_enqueued_10_ms_apart(harness: ProcessHarn
     for second_queue in ("default", "reports"):
         wait_for_idle_workers(harness)
         first_id = enqueue_noop()
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
         second_id = int(noop.using(queue_name=second_queue).enqueue().id)
         for job_id in (first_id, second_id):
             assert measure_pickup_seconds(harness, job_id) < QUICK_SECONDS

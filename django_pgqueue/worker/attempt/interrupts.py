@@ -79,7 +79,7 @@ def wait_until_thread_is_not_logging(thread: threading.Thread) -> None:
     while is_thread_logging(thread):
         _install_log_record_hook()
         _threads_to_pause.add(thread)
-        time.sleep(INTERRUPT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
+        time.sleep(INTERRUPT_POLL_SECONDS)
     _threads_to_pause.discard(thread)
 
 
@@ -114,7 +114,7 @@ def _watch_for_end_of_logging_call(frame: FrameType, event: str, arg: object) ->
 
 
 def _pause_after_logging_call() -> None:
-    time.sleep(PAUSE_AFTER_LOGGING_SECONDS)  # noqa: TID251 (the pause is short)
+    time.sleep(PAUSE_AFTER_LOGGING_SECONDS)
 
 
 class InterruptScope:
@@ -175,7 +175,7 @@ class InterruptScope:
                 wait_until_thread_is_not_logging(self._thread)
             if job.phase is not Phase.COMMITTING:
                 break
-            time.sleep(INTERRUPT_POLL_SECONDS)  # noqa: TID251 (a daemon thread cannot delay shutdown)
+            time.sleep(INTERRUPT_POLL_SECONDS)
         with self._lock:
             if not self._is_open:
                 return

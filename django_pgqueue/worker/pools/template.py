@@ -22,6 +22,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
@@ -146,7 +147,7 @@ class ForkedProcess:
     def join(self) -> None:
         """Wait for the child to exit."""
         while self.exitcode is None:
-            threading.Event().wait(JOIN_POLL_SECONDS)
+            time.sleep(JOIN_POLL_SECONDS)
 
 
 def _prepare_to_fork() -> None:

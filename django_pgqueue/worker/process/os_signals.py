@@ -138,7 +138,7 @@ class ShutdownSignalHandler:
 
     def sleep_to_ignore_duplicate_signals(self) -> None:
         """Sleep until a second Ctrl-C would no longer be ignored as a duplicate of the first."""
-        threading.Event().wait(DUPLICATE_SIGNAL_SECONDS)
+        time.sleep(DUPLICATE_SIGNAL_SECONDS)
 
     def wake(self) -> None:
         """Wake the thread that is blocked in `ShutdownSignalHandler.wait()`. Any thread may call this."""

@@ -29,6 +29,7 @@ import multiprocessing
 import os
 import sys
 import threading
+import time
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -115,7 +116,7 @@ class ProcessesConfig(AppConfig):
 
             def wait_for_shutdown_timeout(loop):
                 while loop._stopping.is_set() and not loop._graceful_shutdown.has_timed_out:
-                    threading.Event().wait(0.01)
+                    time.sleep(0.01)
 
             replace_attribute(WorkerLoop, "_handle_notifications", wait_for_shutdown_timeout)
         if "short-idle-timeout" in FAULTS:
@@ -161,7 +162,7 @@ def make_signal_recorder(name: str) -> Any:
 def record_finished_slowly(task_result: Any, **kwargs: Any) -> None:
     from .notes import note
 
-    threading.Event().wait(2.5 if "finished-late" in FAULTS else 0.4)
+    time.sleep(2.5 if "finished-late" in FAULTS else 0.4)
     note("finished", job=int(task_result.id), status=str(task_result.status))
 
 
@@ -171,7 +172,7 @@ def slow_down_reporter() -> None:
     report_outcomes = JobOutcomeReporter.report_outcomes
 
     def report_slowly(self: JobOutcomeReporter, outcomes: Any) -> None:
-        threading.Event().wait(0.2)
+        time.sleep(0.2)
         report_outcomes(self, outcomes)
 
     JobOutcomeReporter.report_outcomes = report_slowly

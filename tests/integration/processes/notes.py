@@ -6,7 +6,6 @@ creating a file.
 
 import json
 import os
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -29,4 +28,4 @@ def wait_for_gate(name: str, seconds: float = 60) -> None:
     while not (FILES / f"gate-{name}").exists():
         if time.monotonic() > deadline:
             raise TimeoutError(f"Timed out waiting for the test to open gate {name}")
-        threading.Event().wait(0.02)
+        time.sleep(0.02)

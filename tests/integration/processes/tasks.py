@@ -8,7 +8,6 @@ import gc
 import os
 import re
 import signal
-import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
@@ -94,7 +93,7 @@ def spin(context: JobContext, seconds: float) -> None:
 def nap(context: JobContext, seconds: float) -> None:
     """Sleep."""
     note("started", job=context.job_id, generation=context.generation)
-    threading.Event().wait(seconds)
+    time.sleep(seconds)
 
 
 @task(timeout=timedelta(seconds=0.3), timeout_grace=timedelta(0))
@@ -106,7 +105,7 @@ def nap_past_timeout() -> None:
 async def block_the_loop(context: JobContext, seconds: float) -> None:
     """Sleep in an async task without awaiting."""
     note("started", job=context.job_id, generation=context.generation)
-    threading.Event().wait(seconds)
+    time.sleep(seconds)
 
 
 @task(takes_context=True)
@@ -114,7 +113,7 @@ def kill_own_process(context: JobContext) -> None:
     """Kill the current process with SIGKILL, as the OOM killer would."""
     note("started", job=context.job_id, generation=context.generation)
     os.kill(os.getpid(), signal.SIGKILL)
-    threading.Event().wait(10)
+    time.sleep(10)
 
 
 @task(takes_context=True)
@@ -130,7 +129,7 @@ def tidy_up_when_stopping(context: JobContext) -> str:
     note("started", job=context.job_id, generation=context.generation)
     deadline = time.monotonic() + 30
     while not context.should_stop and time.monotonic() < deadline:
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
     return "tidied up"
 
 
@@ -528,7 +527,7 @@ async def query_after_timeout() -> None:
     """Start a long query after the job's timeout has expired."""
 
     def work() -> None:
-        threading.Event().wait(1.5)
+        time.sleep(1.5)
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(60)")
 
@@ -589,7 +588,7 @@ def send_invalid_message(context: JobContext, what: str) -> None:
         )
     if what == "and go on":
         return
-    threading.Event().wait(30)
+    time.sleep(30)
 
 
 @task(takes_context=True)
@@ -598,7 +597,7 @@ def break_message_handler(context: JobContext) -> None:
     if context.generation == 1:
         (child,) = [each for each in gc.get_objects() if type(each) is ChildJobRunner]
         replace_attribute(child, "_handle_message", lambda message: 1 / 0)
-        threading.Event().wait(30)
+        time.sleep(30)
 
 
 @task(takes_context=True)
@@ -694,7 +693,7 @@ def hold_advisory_lock(context: JobContext, places: int, seconds: float = 0.0, g
         note("started" if row else "too many", job=context.job_id, generation=context.generation)
         if gate:
             wait_for_gate(gate)
-        threading.Event().wait(seconds)
+        time.sleep(seconds)
         if row:
             note("ends", job=context.job_id)
             cursor.execute("SELECT pg_advisory_unlock(5000, %s)", row)

@@ -1,6 +1,5 @@
 """The number and lifetime of a worker's database connections, and recovery when they are lost."""
 
-import threading
 import time
 
 import pytest
@@ -249,7 +248,7 @@ def assert_connections_bounded(
                 ),
                 seconds=3,
             )
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
     return peak
 
 

@@ -86,7 +86,7 @@ from django.db import transaction
 from django_pgqueue.jobs.reclaim import reclaim
 with transaction.atomic():
     print(len(reclaim(worker="dies")), flush=True)
-    threading.Event().wait(60)
+    time.sleep(60)
 """
     with harness.child("shell", "-v0", "-c", code) as recovering:
         assert recovering.stdout and recovering.stdout.readline() == b"1\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import time
 
 import pytest
 
@@ -15,7 +15,7 @@ FLAGS = ("--lease", str(LEASE_SECONDS), "--concurrency", "8")
 
 
 def wait_two_lease_durations() -> None:
-    threading.Event().wait(2 * LEASE_SECONDS)
+    time.sleep(2 * LEASE_SECONDS)
 
 
 @pytest.mark.slow
@@ -88,7 +88,7 @@ def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(harness: ProcessHar
         with harness.connect() as blocker, blocker.transaction():
             blocker.execute(lock)
             wait_two_lease_durations()
-            threading.Event().wait(number * 0.15)
+            time.sleep(number * 0.15)
         harness.assert_remains_true(no_job_reclaimed, 2 * LEASE_SECONDS, "no job is taken from its worker")
     harness.open("end")
     for job in jobs:
@@ -115,7 +115,7 @@ def test_batch_worker_waits_for_briefly_locked_jobs(harness: ProcessHarness, loc
         blocker.execute(lock)
         worker = harness.worker("--batch", "--lease", "4", wait=False)
         worker.wait_for(lambda: worker.has_printed_id, what="the worker has started")
-        threading.Event().wait(2.5)
+        time.sleep(2.5)
         assert worker.returncode is None
     assert worker.wait() == 0
     assert [harness.job(job)["state"] for job in jobs] == ["done"] * 3

@@ -4,7 +4,6 @@ These tests use a dedicated server so that they do not affect other tests.
 """
 
 import signal
-import threading
 import time
 from collections.abc import Iterator
 
@@ -47,7 +46,7 @@ def test_worker_resumes_after_database_outage(
     server.stop(immediately)
     isolated_harness.open("amid")
     isolated_harness.wait_note("ended", short_job)
-    threading.Event().wait(outage_seconds)
+    time.sleep(outage_seconds)
     assert worker.returncode is None
     server.start()
     restarted_at = time.monotonic()
@@ -129,7 +128,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(
     server.stop(immediately=True)
     isolated_harness.open("end")
     isolated_harness.wait_note("ended", job)
-    threading.Event().wait(0.6)
+    time.sleep(0.6)
     server.start()
 
     isolated_harness.wait_state(job, "done")
@@ -148,7 +147,7 @@ def test_workers_keep_their_jobs_after_outage_longer_than_the_lease(
     for job in jobs:
         isolated_harness.wait_note("started", job)
     server.stop(immediately=True)
-    threading.Event().wait(10.2)
+    time.sleep(10.2)
     server.start()
     isolated_harness.wait(
         lambda: isolated_harness.count("django_pgqueue_job", "lease_until > clock_timestamp()") == len(jobs),

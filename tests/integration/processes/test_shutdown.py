@@ -3,7 +3,6 @@
 import os
 import random
 import signal
-import threading
 import time
 from dataclasses import dataclass, field
 
@@ -196,7 +195,7 @@ def test_sigterm_during_claim_leaves_no_job_running(harness: ProcessHarness, rou
     for _ in range(rounds):
         worker = harness.worker("--lease", "60", "--interval", "0.02")
         job = harness.enqueue("noop")
-        threading.Event().wait(rng.uniform(0, 0.06))
+        time.sleep(rng.uniform(0, 0.06))
         worker.send(TERM)
 
         assert worker.wait() == 0, f"seed {seed}\n{harness.logs()}"

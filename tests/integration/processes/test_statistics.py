@@ -1,6 +1,6 @@
 """The statistics that workers record match the job table."""
 
-import threading
+import time
 
 import pytest
 
@@ -30,7 +30,7 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
         if remaining < total / 2 and killed in workers:
             killed.kill()
             workers.remove(killed)
-        threading.Event().wait(0.3)
+        time.sleep(0.3)
     for worker in workers:
         worker.stop()
         assert worker.wait() == 0

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -82,7 +81,7 @@ def monitor_limits(harness: ProcessHarness) -> None:
             if counts["blocked"] < REFILL_THRESHOLD:
                 harness.sql(INSERT_BLOCKED_JOBS, key, concurrency, REFILL_SIZE)
                 harness.sql("SELECT pg_notify('django_pgqueue_blocked', %s)", f"{KEY_SEPARATOR}{key}")
-        threading.Event().wait(1)
+        time.sleep(1)
     lines = [line for worker in workers for line in worker.log_lines]
     if lines:
         sys.exit("\n".join(["the workers logged unexpected output:", *lines[:50]]))

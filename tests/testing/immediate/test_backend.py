@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import threading
+import time
 from datetime import timedelta
 from functools import partial
 
@@ -66,7 +66,7 @@ def interrupt() -> None:
 
 @task(timeout=timedelta(milliseconds=100), max_attempts=1)
 def take_long() -> None:
-    threading.Event().wait(0.2)
+    time.sleep(0.2)
 
 
 def test_job_without_queries_needs_no_database() -> None:

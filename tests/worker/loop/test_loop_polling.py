@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from datetime import timedelta
 
@@ -49,12 +48,12 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(harness: ProcessHarn
     deadline = time.monotonic() + 2
     while time.monotonic() < deadline:  # Keep at least one job in its reclaim grace period.
         harness.enqueue("noop", state="running", generation=1, lease_until="2020-01-01")
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
     worker.stop()
     worker.wait_for_output("Stopping")
     process = psutil.Process(worker.pid)
     before = process.cpu_times()
-    threading.Event().wait(2)
+    time.sleep(2)
     after = process.cpu_times()
     assert after.user + after.system - before.user - before.system < 0.2
     harness.open("end")

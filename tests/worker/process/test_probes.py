@@ -96,7 +96,7 @@ def test_documented_health_probes_detect_stuck_worker_main_loop(start: Start, tm
         assert re.fullmatch(r"the worker's main loop has been stuck for \d+ s\n", http_get(live)[1])
         long_ago = time.time() - 61
         os.utime(file, (long_ago, long_ago))
-        threading.Event().wait(0.1)  # Long enough for a healthy worker to touch the file.
+        time.sleep(0.1)  # Long enough for a healthy worker to touch the file.
         assert not file_probe_passes(file)
     finally:
         resume.set()
