@@ -198,7 +198,8 @@ def render_fleet(results: Results) -> str:
         (
             f"{EXTRAPOLATED_WORKERS:,} (extrapolated, not measured)",
             *(f"about {format_number(float(f'{value:.2g}'))}" for value in estimates),
-            *("unknown", "unknown"),
+            "unknown",
+            "unknown",
         )
     )
     header = (

@@ -33,7 +33,8 @@ IS_LARGE = "BENCHMARK_LARGE" in os.environ
 if IS_LARGE:
     INSTALLED_APPS += [
         *(f"wagtail.{app}" for app in ("admin", "documents", "images", "search", "snippets", "users")),
-        *("wagtail", "taggit"),
+        "wagtail",
+        "taggit",
         *(f"django.contrib.{app}" for app in ("auth", "contenttypes", "postgres", "staticfiles")),
     ]
     ROOT_URLCONF = "wagtail.admin.urls"

@@ -93,7 +93,9 @@ class StoredJob(NamedTuple):
 def iter_stored_jobs(jobs: QuerySet[Any], *, newest_first: bool = True) -> Iterator[tuple[StoredJob, range]]:
     """Read the jobs in batches, and yield each job with the range of IDs that its batch covers."""
     rows = jobs.order_by("-pk" if newest_first else "pk").values_list(
-        *("pk", "task", "unique_key"),
+        "pk",
+        "task",
+        "unique_key",
         build_payload_text_expression(MAX_BATCHED_PAYLOAD_CHARS),
         Cast("headers", TextField()),
     )

@@ -53,19 +53,23 @@ MAX_HISTORY_MESSAGE_CHARS = 2_000
 MAX_HISTORY_TRACEBACK_CHARS = 8_000
 # Omit the payload, headers and result, which can be large and are not needed for the history.
 _COLUMNS = (
-    *(
-        "id",
-        "task",
-        "queue",
-        "state",
-        "generation",
-        "attempts",
-        "max_attempts",
-        "awaits_prerequisites",
-        "limit_key",
-    ),
-    *("enqueued_at", "run_after", "started_at", "last_attempted_at", "finished_at", "lease_until"),
-    *("cancel_requested_at", "expires_at"),
+    "id",
+    "task",
+    "queue",
+    "state",
+    "generation",
+    "attempts",
+    "max_attempts",
+    "awaits_prerequisites",
+    "limit_key",
+    "enqueued_at",
+    "run_after",
+    "started_at",
+    "last_attempted_at",
+    "finished_at",
+    "lease_until",
+    "cancel_requested_at",
+    "expires_at",
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)

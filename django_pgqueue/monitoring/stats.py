@@ -39,8 +39,27 @@ COUNTER_BY_FINAL_STATE: dict[str | None, str] = {
 
 # The upper bounds of the duration buckets, in seconds. One extra bucket counts longer durations.
 DURATION_BOUNDS = (
-    *(0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
-    *(60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0, 10800.0, 86400.0),
+    0.001,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+    120.0,
+    300.0,
+    600.0,
+    1800.0,
+    3600.0,
+    10800.0,
+    86400.0,
 )
 BUCKET_COUNT = len(DURATION_BOUNDS) + 1
 
@@ -55,8 +74,16 @@ class TaskStatsCounters:
     """
 
     SCALARS = (
-        *("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected"),
-        *("wait_seconds", "run_seconds"),
+        "claimed",
+        "reclaimed",
+        "done",
+        "failed",
+        "cancelled",
+        "retried",
+        "released",
+        "rejected",
+        "wait_seconds",
+        "run_seconds",
     )
     HISTOGRAMS = ("wait_histogram", "run_histogram")
     MAXIMA = ("wait_max", "run_max")  # These cover only the time since the last flush.

@@ -102,7 +102,12 @@ def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     Schedule.objects.create(name="nightly", task="t", rule="0 3 * * *", enabled=False, error="no such task")
     found = operations.overview()
     assert [problem.kind for problem in found.problems] == [
-        *("unserved", "behind", "rejections", "failures", "dead_worker", "schedule_error")
+        "unserved",
+        "behind",
+        "rejections",
+        "failures",
+        "dead_worker",
+        "schedule_error",
     ]
     assert all(problem.hint and problem.subject for problem in found.problems)
 
@@ -140,7 +145,9 @@ def test_failures_are_grouped_by_task_and_exception() -> None:
     )
     groups = operations.overview().failures
     assert [(group.kind, group.exception_class, group.count, group.message) for group in groups] == [
-        *(("error", "A", 3, "2"), ("timeout", "", 2, "1"), ("error", "B", 1, "0"))
+        ("error", "A", 3, "2"),
+        ("timeout", "", 2, "1"),
+        ("error", "B", 1, "0"),
     ]
 
 

@@ -99,7 +99,7 @@ def test_queue_histogram_combines_all_tasks_in_the_queue() -> None:
     attempts = found["pgqueue_attempts_per_job"]
     assert [
         get_sample_value(attempts, "_bucket", queue="q", le=le) for le in ("1.0", "2.0", "3.0", "9.0", "+Inf")
-    ] == [*(2, 2, 3, 3, 4)]
+    ] == [2, 2, 3, 3, 4]
     assert get_sample_value(attempts, "_sum", queue="q") == 5 + MAX_TRACKED_ATTEMPTS + 5
 
 

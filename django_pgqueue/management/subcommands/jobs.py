@@ -50,12 +50,32 @@ if TYPE_CHECKING:
 
 DEFAULT_LIST_LIMIT = 50
 JSON_COLUMNS = (
-    *("id", "state", "attempts", "max_attempts", "generation", "priority", "queue", "task", "unique_key"),
-    *("enqueued_at", "run_after", "started_at", "lease_until", "cancel_requested_at", "finished_at"),
+    "id",
+    "state",
+    "attempts",
+    "max_attempts",
+    "generation",
+    "priority",
+    "queue",
+    "task",
+    "unique_key",
+    "enqueued_at",
+    "run_after",
+    "started_at",
+    "lease_until",
+    "cancel_requested_at",
+    "finished_at",
 )
 TABLE_COLUMNS = (
-    *("pk", "state", "attempts", "max_attempts", "enqueued_at", "run_after", "cancel_requested_at"),
-    *("queue", "task"),
+    "pk",
+    "state",
+    "attempts",
+    "max_attempts",
+    "enqueued_at",
+    "run_after",
+    "cancel_requested_at",
+    "queue",
+    "task",
 )
 
 UNKNOWN_TIME = "?"

@@ -44,8 +44,12 @@ from ..status_query import add_status_query_options, fetch_status_of_databases
 MAX_ROWS = 20
 MAX_DETAIL_ROWS = 8  # For the worker and failure tables.
 _SEVERITY_ORDER = (
-    *(QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND),
-    *(QueueHealth.PAUSED, QueueHealth.BUSY, QueueHealth.IDLE),
+    QueueHealth.UNSERVED,
+    QueueHealth.STUCK,
+    QueueHealth.BEHIND,
+    QueueHealth.PAUSED,
+    QueueHealth.BUSY,
+    QueueHealth.IDLE,
 )
 
 
@@ -174,8 +178,20 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
     if active:
         periods = "DONE/MIN: last 5 minutes; ERRORS (% of attempts), WAIT, RUN: last hour"
         header = (
-            *("QUEUE", "STATE", "DUE", "RUNNING", "BLOCKED", "SCHEDULED", "EXPIRED", "FAILED"),
-            *("OLDEST", "DONE/MIN", "ERRORS", "MEAN WAIT (P50, P95)", "MEAN RUN (P50, P95)", "SERVED BY"),
+            "QUEUE",
+            "STATE",
+            "DUE",
+            "RUNNING",
+            "BLOCKED",
+            "SCHEDULED",
+            "EXPIRED",
+            "FAILED",
+            "OLDEST",
+            "DONE/MIN",
+            "ERRORS",
+            "MEAN WAIT (P50, P95)",
+            "MEAN RUN (P50, P95)",
+            "SERVED BY",
         )
         rows = _truncate_rows([_build_queue_row(queue) for queue in active], MAX_ROWS)
         yield StatusReportSection(heading=_format_heading("QUEUES", periods), header=header, rows=rows)
