@@ -223,7 +223,7 @@ def test_cancellation_is_marked_as_forced_only_for_running_jobs() -> None:
 def test_lock_timeout_is_reported_without_breaking_caller_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_WAIT", timedelta(milliseconds=50))
+    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=50))
     job_id = new_job()
     with session() as other, transaction.atomic():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])

@@ -22,7 +22,7 @@ from ...jobs.lease import seconds_since_boot
 from ...jobs.reclaim import reclaim
 from ...log import jobs_logger, logger
 from ...models import Event, Failure, Job
-from ...operations.transitions import run_now
+from ...operations.jobs import run_now
 from ...serialization import encode_normalized_payload
 from ...tasks.arguments import build_unique_or_limit_key, normalize_task_arguments
 from ...tasks.base import PgTask
