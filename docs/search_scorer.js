@@ -19,6 +19,6 @@ var Scorer = {
     const queryStems = getStems(new URLSearchParams(location.search).get("q") ?? "");
     const titleStems = getStems(title);
     const matches = queryStems.filter((stem) => titleStems.includes(stem));
-    return score + 2 * matches.length + (/^(topics|howto)\//.test(docName) ? 1 : 0);
+    return score + 2 * matches.length + (/^(topics|howto|recipes)\//.test(docName) ? 1 : 0);
   },
 };

@@ -58,7 +58,7 @@ def fail_on_purpose(message: str) -> None:
     raise RuntimeError(message)
 
 
-# The progress bar recipe in docs/howto/recipes.md. A test keeps the two copies the same.
+# The progress bar recipe in docs/recipes/progress-bar.md. A test keeps the two copies the same.
 @task(takes_context=True, no_retry_on=(UnicodeDecodeError, csv.Error, KeyError, DataError))
 def import_products(context, import_id):
     imports = ProductImport.objects.filter(pk=import_id)

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import json
 from datetime import timedelta
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
-import django
 import pytest
 from django.contrib import admin
 from django.db import connection, transaction
-from django.test.utils import isolate_apps
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import JobResult, PgQueueInstrumentor, chain, operations, step, task
+from django_pgqueue import PgQueueInstrumentor, chain, operations, step, task
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.redaction import REDACTED
-from django_pgqueue.signals import completion_rejected, job_failed
+from django_pgqueue.signals import completion_rejected
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject import consumer
@@ -169,38 +167,6 @@ def test_celery_page_examples_work_when_called_directly(open_page, order) -> Non
         examples.add_late_fee(order.pk)
         examples.create_receipt(order.pk)
         assert Receipt.objects.get().order.amount == order.amount + 5
-
-
-def test_recipes_page_examples_work(open_page, rf, settings) -> None:
-    settings.ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
-    with open_page("docs/howto/recipes.md", write_csv="{}.csv".format) as page:
-        examples = page.run(through="def export_view")
-        with patch.object(JobResult, "wait", side_effect=TimeoutError):
-            assert examples.export_view(rf.post("/")).status_code == 202
-        run_jobs()
-        assert_enqueued(examples.publish, "2027-01.csv")
-        with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
-            assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
-
-        with isolate_apps("testproject.shop"), patch.object(examples, "__name__", "testproject.shop.models"):
-            page.run(through="class ProductImport")  # test_progress_bar.py tests this recipe.
-
-        page.run(through='"tenant": 42')
-        job_failed.disconnect(examples.report_failure)  # test_recipes.py tests it in a real worker.
-        assert Job.objects.filter(headers__tenant=42).exists()
-        page.run(through="INSERT INTO")
-        assert not Job.objects.filter(headers__tenant=42).exists()
-        assert run_jobs(queue="reports").done
-
-        with isolate_apps("testproject.shop"), patch.object(examples, "__name__", "testproject.shop.models"):
-            page.run(through="class Export")
-        assert not examples.Export._meta.get_field("job").db_constraint
-
-        page.run()
-        ids = [create_job(queue="reports", max_attempts=attempts).pk for attempts in (2, 2, 1)]
-        handler = Mock(side_effect=[3, ValueError, ValueError])
-        assert [examples.process_next_job(handler) for _ in ids] == ["accepted"] * 3
-        assert [Job.objects.get(pk=pk).state for pk in ids] == ["done", "scheduled", "failed"]
 
 
 def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys) -> None:

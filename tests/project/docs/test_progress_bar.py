@@ -20,8 +20,8 @@ from tests.support.tools import claim_one
 
 from .blocks import ROOT
 
-SECTION = (ROOT / "docs/howto/recipes.md").read_text().partition("## Progress bar\n")[2].partition("\n## ")[0]
-FILES = dict(re.findall(r"^```\S+\n\S+ (shop/\S+).*?\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE))
+PAGE = (ROOT / "docs/recipes/progress-bar.md").read_text()
+FILES = dict(re.findall(r"^```\S+\n\S+ (shop/\S+).*?\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def upload(client: Client, data: bytes = b"sku,name\nA,Apple\nB,Bread\n") -> str
 
 
 def test_shop_contains_the_recipe() -> None:
-    assert len(FILES) == SECTION.count("```") / 2 == 7
+    assert len(FILES) == PAGE.count("```") / 2 == 7
     for name, source in FILES.items():
         copy = (ROOT / "testproject" / name).read_text()
         if name in ("shop/models.py", "shop/tasks.py"):  # The shop has other models and tasks too.

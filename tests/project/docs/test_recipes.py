@@ -1,18 +1,25 @@
-"""The recipes for failure emails work in a real worker."""
+"""The examples in the recipes have the documented results."""
 
 from __future__ import annotations
 
+import json
 import re
 from email import message_from_bytes, policy
 from pathlib import Path
+from unittest.mock import patch
 
+import django
 import pytest
+from django.test.utils import isolate_apps
 
+from django_pgqueue import JobResult, task
+from django_pgqueue.models import Job
+from django_pgqueue.signals import job_failed
+from django_pgqueue.testing import assert_enqueued, run_jobs
 from tests.support.harness import ProcessHarness
 
-PAGE = (Path(__file__).parents[3] / "docs/howto/recipes.md").read_text()
-SECTION = PAGE.partition("## Send an email when a job fails\n")[2].partition("\n## ")[0]
-SETTINGS, RECEIVERS, APPS = re.findall(r"^```python\n(.*?)```", SECTION, re.DOTALL | re.MULTILINE)
+PAGE = (Path(__file__).parents[3] / "docs/recipes/failure-email.md").read_text()
+SETTINGS, RECEIVERS, APPS = re.findall(r"^```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE)
 SIGNAL_SETTINGS = SETTINGS.replace('["console", "mail"]', '["console"]')
 BASE_SETTINGS = """
 import django
@@ -63,3 +70,66 @@ def test_permanent_failure_sends_one_email_with_traceback(
     body = mail.get_body()
     assert body is not None
     assert "in fail" in body.get_content() and "always" in body.get_content()
+
+
+def test_failure_email_settings_pass_checks(open_page, settings) -> None:
+    settings.ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
+    with open_page("docs/recipes/failure-email.md") as page:
+        assert job_failed.disconnect(page.run().report_failure)
+
+
+@task
+def echo(value: str) -> str:
+    return value
+
+
+def test_completed_job_enqueues_follow_up(open_page) -> None:
+    with open_page("docs/recipes/follow-up-job.md", write_csv="{}.csv".format) as page:
+        examples = page.run()
+        examples.export_orders.enqueue("2027-01")
+        run_jobs()
+        assert_enqueued(examples.publish, "2027-01.csv")
+
+
+def test_view_returns_result_or_job_id(open_page, rf) -> None:
+    with open_page("docs/recipes/wait-for-result.md", export_orders=echo) as page:
+        examples = page.run()
+        with patch.object(JobResult, "wait", side_effect=TimeoutError):
+            assert examples.export_view(rf.post("/")).status_code == 202
+        with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
+            assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
+
+
+def test_progress_bar_blocks_run(open_page) -> None:
+    with open_page("docs/recipes/progress-bar.md") as page:
+        with (
+            isolate_apps("testproject.shop"),
+            patch.object(page.module, "__name__", "testproject.shop.models"),
+        ):
+            page.run(through="class ProductImport")
+        page.run()  # test_progress_bar.py tests the behaviour.
+
+
+def test_commands_delete_jobs_with_header(open_page) -> None:
+    with open_page("docs/recipes/delete-customer-jobs.md", publish=echo) as page:
+        page.run(through='"tenant": 42')
+        assert Job.objects.filter(headers__tenant=42).exists()
+    assert not Job.objects.filter(headers__tenant=42).exists()
+
+
+def test_job_inserted_with_sql_runs(open_page) -> None:
+    with open_page("docs/recipes/follow-up-job.md") as tasks_page:
+        publish = tasks_page.run().publish
+    with open_page("docs/recipes/enqueue-from-sql.md", publish=publish) as page:
+        page.run()
+        assert run_jobs(queue="reports").done
+
+
+def test_reference_to_job_has_no_constraint(open_page) -> None:
+    with open_page("docs/recipes/reference-a-job.md") as page:
+        with (
+            isolate_apps("testproject.shop"),
+            patch.object(page.module, "__name__", "testproject.shop.models"),
+        ):
+            examples = page.run()
+        assert not examples.Export._meta.get_field("job").db_constraint
