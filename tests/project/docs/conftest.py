@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -15,6 +17,7 @@ from django.test import override_settings
 from testproject.shop.models import Order, Receipt
 
 from .blocks import ROOT, Page
+from .recipes import install_models, write_project
 
 
 @pytest.fixture
@@ -35,6 +38,23 @@ def open_page(transactional_db: None, tmp_path: Path) -> Iterator[Callable[..., 
     with override_settings(TASKS={"default": {**backend, "QUEUES": [*backend["QUEUES"], "emails"]}}):
         yield lambda path, /, **names: Page(ROOT / path, tmp_path, **names)
     pre_save.disconnect(set_receipt_defaults, sender=Receipt)
+
+
+@pytest.fixture
+def open_recipe(open_page: Callable[..., Page]) -> Iterator[Callable[..., ModuleType]]:
+    """Return a function that runs a whole page, with tables for its models, and returns its module.
+
+    Request this fixture before `harness`, so that the workers are killed before the tables are dropped.
+    """
+    with ExitStack() as cleanup:
+
+        def run_page(path: str, /, **names: Any) -> ModuleType:
+            page = cleanup.enter_context(open_page(path, **names))
+            write_project(page)
+            cleanup.enter_context(install_models(page))
+            return page.run()
+
+        yield run_page
 
 
 def set_receipt_defaults(instance: Receipt, **kwargs: Any) -> None:

@@ -11,7 +11,7 @@ from .blocks import PAGES, ROOT, Page, find_unchecked_blocks
 
 TEST_SOURCE = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
 PAGES_WITH_DEDICATED_TEST = {
-    *re.findall(r'with open_page\(\s*"([^"]+)"', TEST_SOURCE),
+    *re.findall(r'(?:with open_page|open_recipe)\(\s*"([^"]+)"', TEST_SOURCE),
     "docs/tutorial/quickstart.md",  # test_quickstart.py runs it in a new project.
 }
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import timedelta
 from email import message_from_bytes, policy
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import django
 import pytest
+from django.db import transaction
 from django.test.utils import isolate_apps
+from django.utils import timezone
 
-from django_pgqueue import JobResult, task
+from django_pgqueue import DoNotRetry, JobResult, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -133,3 +136,66 @@ def test_reference_to_job_has_no_constraint(open_page) -> None:
         ):
             examples = page.run()
         assert not examples.Export._meta.get_field("job").db_constraint
+
+
+def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
+    shop = open_recipe("docs/recipes/backfill.md")
+    shop.Customer.objects.bulk_create(shop.Customer() for _ in range(501))
+    with transaction.atomic():
+        shop.grant_points.func()
+    Job.objects.get().delete()
+    assert not shop.Backfill.objects.get().is_done
+    shop.grant_points.enqueue()
+    run_jobs(until_idle=True, raise_errors=True)
+    assert shop.Customer.objects.filter(points=100).count() == 501
+    assert shop.Backfill.objects.get().is_done
+
+
+def test_webhooks_resume_in_order_after_their_job_is_lost(open_recipe) -> None:
+    received = []
+    shop = open_recipe(
+        "docs/recipes/ordered-webhooks.md", post=lambda url, body: received.append(body["data"])
+    )
+    endpoint = shop.Endpoint.objects.create(url="https://example.com/")
+    for number in range(3):
+        shop.emit(endpoint.pk, number)
+    Job.objects.get().delete()
+    shop.Webhook.objects.update(created_at=timezone.now() - timedelta(days=2))
+    shop.resume_webhooks.enqueue()
+    shop.resume_webhooks.enqueue()
+    run_jobs(until_idle=True, raise_errors=True)
+    assert received == [0, 1, 2]
+
+
+def test_summary_reports_failed_and_cancelled_pages(open_recipe) -> None:
+    fetch_page = Mock(side_effect=[DoNotRetry("The page is gone."), ([], [])])
+    shop = open_recipe("docs/recipes/wait-for-child-jobs.md", fetch_page=fetch_page, save_items=Mock())
+    for url in ("cancelled", "failed", "done"):
+        shop.start_import(url)
+    assert operations.cancel(Job.objects.earliest("pk"))
+    run_jobs(until_idle=True)
+    summaries = Job.objects.filter(task="shop.tasks.send_summary").order_by("pk")
+    assert [job.payload["kwargs"]["is_complete"] for job in summaries] == [False, False, True]
+
+
+def test_expiry_does_not_replace_answer(open_recipe) -> None:
+    shop = open_recipe("docs/recipes/wait-for-approval.md")
+    refund = shop.request_refund(10)
+    assert operations.run_now(Job.objects.get())
+    assert shop.decide(refund.pk, "approved")
+    run_jobs(raise_errors=True)
+    assert Job.objects.get(task="shop.tasks.process_refund").payload["args"] == [refund.pk, "approved"]
+
+
+def test_slow_call_saves_its_answer(open_recipe) -> None:
+    shop = open_recipe("docs/recipes/slow-api-calls.md", call_model=AsyncMock(return_value="Good"))
+    shop.summarize.enqueue(shop.Review.objects.create(text="Very good").pk)
+    run_jobs(raise_errors=True)
+    assert shop.Review.objects.get().summary == "Good"
+
+
+def test_only_own_backlog_lowers_priority_of_tenant(open_recipe) -> None:
+    shop = open_recipe("docs/recipes/tenant-fairness.md")
+    shop.import_orders.enqueue_many([(1, "orders.csv")] * 7)
+    results = [shop.enqueue_import(tenant_id, "orders.csv") for tenant_id in (1, 2)]
+    assert [Job.objects.get(pk=result.id).priority for result in results] == [-3, 0]

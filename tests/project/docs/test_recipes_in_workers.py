@@ -1,0 +1,250 @@
+"""The recipes keep their promises in real workers, also when a worker is stopped, killed or paused."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from signal import SIGKILL, SIGSTOP, SIGTERM, Signals
+from typing import Any
+
+import pytest
+from django.db import connection, transaction
+
+from django_pgqueue import operations
+from django_pgqueue.models import Failure, Job
+from tests.support.harness import ProcessHarness, Worker
+
+from .blocks import ROOT
+
+pytestmark = pytest.mark.nightly
+with_each_signal = pytest.mark.parametrize(
+    "signal", [SIGTERM, SIGKILL, SIGSTOP], ids=lambda signal: signal.name
+)
+
+
+def start_worker(harness: ProcessHarness, *flags: str, **env: str) -> Worker:
+    project = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(harness.folder.parent)}
+    return harness.worker("--shutdown-timeout", "0", "--lease", "3", *flags, env={**project, **env})
+
+
+def run_until(harness: ProcessHarness, step: str, *flags: str, count: int = 1) -> Worker:
+    """Start a worker, and wait until a job has paused at the `count`th matching statement or service call."""
+    worker = start_worker(harness, *flags, PAUSE_AT=step, PAUSE_COUNT=str(count))
+    harness.wait(lambda: bool(harness.notes(f"paused {worker.pid}")), harness.logs)
+    return worker
+
+
+def interrupt(harness: ProcessHarness, worker: Worker, signal: Signals) -> None:
+    if signal == SIGSTOP:
+        worker.freeze()
+        # A frozen transaction keeps its locks until idle_in_transaction_session_timeout ends the session.
+        harness.terminate(worker, "job")
+    else:
+        worker.send(signal)
+        worker.wait()
+
+
+def resume_stale_workers(harness: ProcessHarness, *workers: Worker) -> None:
+    """Let each frozen worker continue its job, and wait until its write is rejected."""
+    for worker in workers:
+        if worker.returncode is None:
+            harness.open(str(worker.pid))
+            worker.thaw()
+            harness.wait(
+                lambda pid=worker.pid: any(
+                    note["pid"] == pid for note in harness.notes("completion_rejected")
+                ),
+                harness.logs,
+            )
+    wait_until_idle(harness)
+
+
+def wait_until_idle(harness: ProcessHarness) -> None:
+    harness.wait(
+        lambda: not Job.objects.unfinished().exists(), lambda: f"{harness.states()}\n{harness.logs()}"
+    )
+    assert set(harness.states()) == {"done"}, harness.logs()
+
+
+def is_waiting_for_lock(harness: ProcessHarness) -> bool:
+    return harness.count("pg_stat_activity", "datname = current_database() AND wait_event_type = 'Lock'") > 0
+
+
+def call_and_disconnect(function: Callable[..., Any], *args: object) -> Any:
+    try:
+        return function(*args)
+    finally:
+        connection.close()
+
+
+def skip_delays() -> None:
+    for job in Job.objects.filter(state="scheduled"):
+        operations.run_now(job)
+
+
+@with_each_signal
+def test_interrupted_backfill_updates_each_row_once(open_recipe, harness, signal) -> None:
+    shop = open_recipe("docs/recipes/backfill.md")
+    shop.Customer.objects.bulk_create(shop.Customer() for _ in range(3200))
+    shop.grant_points.enqueue()
+    workers = []
+    for deploy in (1, 2):
+        workers.append(run_until(harness, 'UPDATE "shop_customer"', count=2))
+        interrupt(harness, workers[-1], signal)
+        assert shop.Customer.objects.filter(points=100).count() >= 500 * deploy
+
+    shop.grant_points.enqueue()  # Someone starts the backfill a second time.
+    start_worker(harness)
+    wait_until_idle(harness)
+    resume_stale_workers(harness, *workers)
+    assert Counter(shop.Customer.objects.values_list("points", flat=True)) == {100: 3200}
+    assert shop.Backfill.objects.get().is_done
+
+
+@with_each_signal
+def test_first_copies_of_webhooks_arrive_in_order(open_recipe, harness, signal) -> None:
+    shop = open_recipe("docs/recipes/ordered-webhooks.md")
+    endpoints = [shop.Endpoint.objects.create(url=f"https://example.com/{name}") for name in "abcd"]
+
+    def emit(numbers: range) -> None:
+        for number in numbers:
+            for endpoint in endpoints:
+                shop.emit(endpoint.pk, number)
+
+    emit(range(15))
+    workers = []
+    for step in ("post()", 'UPDATE "shop_webhook"'):
+        workers.append(run_until(harness, step, count=3))
+        interrupt(harness, workers[-1], signal)
+    start_worker(harness)
+    emit(range(15, 25))
+    wait_until_idle(harness)
+    resume_stale_workers(harness, *workers)
+
+    for endpoint in endpoints:
+        numbers = [note["number"] for note in harness.notes("received") if note["url"] == endpoint.url]
+        assert list(dict.fromkeys(numbers)) == list(range(25))
+    assert Failure.objects.filter(exception_class__endswith="ConnectionError").exists()
+    assert not shop.Webhook.objects.filter(is_sent=False).exists()
+
+
+def test_webhook_emitted_while_last_job_completes_is_delivered(open_recipe, harness) -> None:
+    shop = open_recipe("docs/recipes/ordered-webhooks.md")
+    endpoint = shop.Endpoint.objects.create(url="https://example.com/")
+    shop.emit(endpoint.pk, 0)
+    with transaction.atomic():
+        shop.emit(endpoint.pk, 1)
+        start_worker(harness, "--lease", "60")
+        harness.wait(lambda: is_waiting_for_lock(harness) or "done" in harness.states(), harness.logs)
+    wait_until_idle(harness)
+    assert [note["number"] for note in harness.notes("received")] == [0, 1]
+
+
+@with_each_signal
+def test_one_summary_follows_all_pages(open_recipe, harness, signal) -> None:
+    shop = open_recipe("docs/recipes/wait-for-child-jobs.md")
+    pages = Job.objects.filter(task="shop.tasks.import_page")
+    summaries = Job.objects.filter(task="shop.tasks.send_summary")
+    waiter = Job.objects.filter(task="shop.tasks.finish_import")
+    shop.start_import("r")
+    workers = []
+    for step in ("fetch_page()", "save_items()"):
+        workers.append(run_until(harness, step, count=2))
+        skip_delays()
+        harness.wait(lambda: waiter.get().state in ("scheduled", "done"), harness.logs)
+        interrupt(harness, workers[-1], signal)
+
+    start_worker(harness)
+    harness.wait(lambda: skip_delays() or summaries.exists(), harness.logs)
+    wait_until_idle(harness)
+    resume_stale_workers(harness, *workers)
+    summary = summaries.get()
+    assert summary.payload["kwargs"] == {"is_complete": True}
+    assert pages.filter(finished_at__lt=summary.enqueued_at).count() == pages.count() == 36
+
+
+def get_processed_refunds() -> list[list[Any]]:
+    return sorted(job.payload["args"] for job in Job.objects.filter(task="shop.tasks.process_refund"))
+
+
+@with_each_signal
+def test_each_race_between_answers_and_expiry_has_one_outcome(open_recipe, harness, signal) -> None:
+    shop = open_recipe("docs/recipes/wait-for-approval.md")
+    unanswered, *answered = [shop.request_refund(10).pk for _ in range(20)]
+    skip_delays()
+    # The worker is interrupted after it has expired the third refund, and before it commits.
+    worker = run_until(harness, '"shop_refund"', "--concurrency", "1", count=3)
+    interrupt(harness, worker, signal)
+    with ThreadPoolExecutor(4) as threads:
+        answers = {
+            (pk, decision): threads.submit(call_and_disconnect, shop.decide, pk, decision)
+            for pk in answered
+            for decision in ("approved", "rejected")
+        }
+        start_worker(harness)
+    wait_until_idle(harness)
+    resume_stale_workers(harness, worker)
+
+    decisions = dict(shop.Refund.objects.values_list("pk", "decision"))
+    assert decisions[unanswered] == "expired"
+    assert get_processed_refunds() == sorted([pk, decision] for pk, decision in decisions.items())
+    for (pk, decision), answer in answers.items():
+        assert answer.result() == (decisions[pk] == decision)
+
+
+def test_answer_while_expiry_job_runs_has_one_outcome(open_recipe, harness) -> None:
+    shop = open_recipe("docs/recipes/wait-for-approval.md")
+    refund = shop.request_refund(10)
+    job = Job.objects.get()
+    skip_delays()
+    worker = run_until(harness, '"shop_refund"', "--lease", "60")
+    with ThreadPoolExecutor(1) as threads:
+        answer = threads.submit(call_and_disconnect, shop.decide, refund.pk, "approved")
+        harness.wait(lambda: answer.done() or is_waiting_for_lock(harness), "the answer reaches the database")
+        harness.open(str(worker.pid))
+    harness.wait(lambda: harness.job(job.pk)["state"] != "running", harness.logs)
+    assert get_processed_refunds() == [[refund.pk, "expired"]]
+    assert answer.result() is False
+
+
+def test_200_slow_calls_share_few_connections(open_recipe, harness) -> None:
+    shop = open_recipe("docs/recipes/slow-api-calls.md")
+    (flags,) = re.findall(r"manage.py runworker (.*)", (ROOT / "docs/recipes/slow-api-calls.md").read_text())
+    reviews = shop.Review.objects.bulk_create(shop.Review(text=f"text {number}") for number in range(200))
+    shop.summarize.enqueue_many(review.pk for review in reviews)
+    clients = "datname = current_database() AND backend_type = 'client backend'"
+    own_connections = harness.count("pg_stat_activity", clients)
+
+    def wait_with_few_connections(condition: Callable[[], bool]) -> None:
+        def check() -> bool:
+            is_met = condition()
+            assert harness.count("pg_stat_activity", clients) - own_connections <= 25
+            return is_met
+
+        harness.wait(check, harness.logs)
+
+    worker = start_worker(harness, "--lease", "60", *flags.split())
+    wait_with_few_connections(lambda: len(harness.notes("called")) == 200)
+    harness.open("answer")
+    wait_with_few_connections(lambda: harness.states() == {"done": 200})
+    assert all(review.summary == review.text.upper() for review in shop.Review.objects.all())
+    assert len(harness.notes("called")) == 200
+    assert "does not apply to tasks that return their connection" in worker.output
+
+
+def test_third_tenant_overtakes_two_backlogs(open_recipe, harness) -> None:
+    shop = open_recipe("docs/recipes/tenant-fairness.md")
+    for number in range(60):
+        for tenant_id in (1, 2):
+            shop.enqueue_import(tenant_id, f"{number}.csv")
+    # Real imports are too slow to be prefetched. Prefetch would claim the third job at any priority.
+    start_worker(harness, "--concurrency", "4", "--prefetch", "0", "--lease", "60")
+    harness.wait_note("loading", count=4)
+    job_id = int(shop.enqueue_import(3, "small.csv").id)
+    harness.wait(lambda: harness.job(job_id)["state"] != "blocked", "the third tenant's job is unblocked")
+    harness.open("load")
+    wait_until_idle(harness)
+    job = Job.objects.get(pk=job_id)
+    assert Job.objects.filter(started_at__gt=job.enqueued_at, started_at__lt=job.started_at).count() <= 4
