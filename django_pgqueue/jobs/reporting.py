@@ -222,7 +222,8 @@ def log_outcome(write_result: OutcomeSaveResult, *, retry_tracebacks: bool = Fal
         log_retry(outcome, with_traceback=retry_tracebacks)
     elif outcome.event == EventKind.RELEASED and outcome.state == State.READY:
         logger.warning(
-            "Job %s (%s): %s; released to run again",
+            "Job %s (%s): %s; released to run again from the beginning. "
+            "To split a long job, see docs/recipes/backfill.md.",
             lease.job_id,
             lease.task,
             outcome.note,

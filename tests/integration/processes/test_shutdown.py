@@ -118,6 +118,7 @@ def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(
     harness.wait_note("started", job)
     first.stop()
     assert first.wait() == 0
+    assert "from the beginning. To split a long job, see docs/recipes/backfill.md" in first.output
 
     second = harness.worker("--lease", "60")
     assert harness.wait_note("started", job, count=2)["attempt"] == 1
