@@ -6,14 +6,17 @@ import re
 from pkgutil import resolve_name
 
 import pytest
+from django.db.models import Model
 
-from django_pgqueue.models import Job
+from django_pgqueue.models import Failure, Job, Rejection
 
 from .blocks import PAGES, ROOT
 
 PAGE = (ROOT / "docs/reference/stability.md").read_text()
-PUBLIC_COLUMN = "".join(re.findall(r"^\| [^|]+\| ([^|]+)\|", PAGE, re.MULTILINE))
-PUBLIC_PATHS = re.findall(r"`(django_pgqueue(?:\.\w+)*)`", PUBLIC_COLUMN)
+PATH = re.compile(r"`(django_pgqueue(?:\.\w+)*)`")
+STABLE_CELLS = dict(re.findall(r"^\| ([^|]+) \| ([^|]+)\|", PAGE, re.MULTILINE))
+STABLE_PATHS = PATH.findall("".join(STABLE_CELLS.values()))
+PUBLIC_PATHS = sorted(set(PATH.findall(PAGE)))
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 IMPORT = re.compile(r"^from (django_pgqueue(?:\.\w+)*) import (.+)$", re.MULTILINE)
 
@@ -21,6 +24,19 @@ IMPORT = re.compile(r"^from (django_pgqueue(?:\.\w+)*) import (.+)$", re.MULTILI
 @pytest.mark.parametrize("path", PUBLIC_PATHS)
 def test_documented_public_import_path_exists(path: str) -> None:
     assert resolve_name(path) is not None
+
+
+@pytest.mark.parametrize("area", ["Operations", "Tests"])
+def test_stable_functions_are_exported(area: str) -> None:
+    [module] = PATH.findall(STABLE_CELLS[area])
+    names = set(re.findall(r"`(\w+)\(\)`", STABLE_CELLS[area]))
+    assert names and names <= set(resolve_name(module).__all__)
+
+
+@pytest.mark.parametrize("model", [Job, Failure, Rejection])
+def test_stable_columns_exist(model: type[Model]) -> None:
+    columns = set(re.findall(r"`(\w+)`", STABLE_CELLS[f"`{model.__name__}`"]))
+    assert columns and columns <= {field.column for field in model._meta.fields}
 
 
 def test_columns_documented_for_raw_sql_inserts_exist() -> None:
@@ -31,7 +47,7 @@ def test_columns_documented_for_raw_sql_inserts_exist() -> None:
     assert set(columns) <= {field.column for field in Job._meta.fields}
 
 
-def test_examples_import_only_public_names() -> None:
+def test_examples_import_only_public_names_and_recipes_only_stable_ones() -> None:
     imports = {
         (page, module, name.strip())
         for page in PAGES
@@ -41,4 +57,5 @@ def test_examples_import_only_public_names() -> None:
     }
     assert len(imports) > 30
     for page, module, name in imports:
-        assert module in PUBLIC_PATHS or f"{module}.{name}" in PUBLIC_PATHS, page
+        allowed = STABLE_PATHS if "recipes" in str(page) else PUBLIC_PATHS
+        assert module in allowed or f"{module}.{name}" in allowed, page
