@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from typing import Any, cast
 from unittest.mock import ANY
@@ -247,16 +247,15 @@ def _describe_existing_jobs(task: Task, using: str | None) -> str:
     return f"There are no jobs. {get_pending_on_commit_callbacks_warning(using)}".rstrip()
 
 
-def _format_jobs(jobs: Iterable[Job]) -> str:
-    job_list = list(jobs)
+def _format_jobs(jobs: list[Job]) -> str:
     lines = []
-    for job in job_list[:MAX_JOBS_SHOWN]:
+    for job in jobs[:MAX_JOBS_SHOWN]:
         args, kwargs = get_payload_arguments(job.payload)
         line = f"  {job.state:<9} {format_call(job.task, args, kwargs)}, queue {job.queue!r}, priority {job.priority}"
         if job.state == State.SCHEDULED:
             line += f", at {_format_datetime(job.run_after)}"
         lines.append(line + _format_optional_fields(job))
-    omitted = len(job_list) - MAX_JOBS_SHOWN
+    omitted = len(jobs) - MAX_JOBS_SHOWN
     return "\n".join([*lines, *([f"  and {omitted} more"] if omitted > 0 else [])])
 
 

@@ -394,7 +394,7 @@ class InMemoryJobRegistry:
         self._lock = threading.Lock()
 
     def add(
-        self, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None = None
+        self, request: EnqueueRequest, *, options: Options, using: str, parent: InMemoryJob | None
     ) -> InMemoryJob:
         """Create and store an in-memory job. If the registry is full, evict the oldest jobs that will not run
         again.
@@ -454,7 +454,7 @@ class InMemoryJobResult(JobResult[Any]):
 
     def cancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel a waiting job, or request cancellation of a running job. `force` and `by` are ignored."""
-        job = _find_job(self.id)
+        job = JOBS.get(parse_row_id(self.id) or 0)
         if job is None:
             return JOB_NOT_FOUND
         result = job.cancel()
@@ -474,7 +474,7 @@ class InMemoryResultPoller(ResultPoller):
     """
 
     def _fetch_job_state_and_queue(self) -> tuple[str, str]:
-        job = _find_job(self._job_id)
+        job = JOBS.get(self._job_id)
         if job is None:
             raise TaskResultDoesNotExist(str(self._job_id))
         if job.is_unfinished:
@@ -484,10 +484,6 @@ class InMemoryResultPoller(ResultPoller):
                 "If this job was left waiting for another reason, see the log."
             )
         return job.state, job.queue
-
-
-def _find_job(result_id: object) -> InMemoryJob | None:
-    return JOBS.get(parse_row_id(result_id) or 0)
 
 
 class InMemoryJobStore(JobStore):
@@ -550,5 +546,4 @@ def _get_claimed_job(claimed_job: ClaimedJob) -> InMemoryJob:
 class InMemoryClaimedJob(ClaimedJob):
     """A claimed job that uses in-memory storage instead of the job table."""
 
-    __slots__ = ()
     store = InMemoryJobStore()

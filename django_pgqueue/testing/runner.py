@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from django.db.models import F
 from django.db.models.functions import Now
 
-from ..constants import FINISHED_STATES, EventKind, State
+from ..constants import FINISHED_STATES, EventKind
 from ..db.routing import get_queue_database
 from ..jobs.claimed_job import ClaimedJob
 from ..jobs.lease import seconds_since_boot
@@ -389,7 +389,7 @@ def _classify_outcome(write_result: OutcomeSaveResult | None) -> Outcome:
         return Outcome.REJECTED
     if write_result.outcome.is_retried_as_new_job:
         return Outcome.RETRIED
-    if write_result.state in (State.DONE, State.FAILED, State.CANCELLED):
+    if write_result.state in FINISHED_STATES:
         return Outcome(write_result.state)
     if write_result.outcome.kind is not None:
         return Outcome.RETRIED

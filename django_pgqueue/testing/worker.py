@@ -1,4 +1,4 @@
-"""Claim, run and finish one job on the test's connection, for `run_jobs()` and the fault helpers.
+"""Claim, run and finish one job on the test's connection, for `run_jobs()` and `assert_idempotent()`.
 
 There is no heartbeat in a test, so a job reads its own row to detect cancellation.
 """

@@ -171,10 +171,8 @@ class IdempotencyChecker:
     ) -> None:
         self._fixture = fixture
         self._path = fixture.task.module_path
-        self._worker, self._second_worker = (
-            InlineWorker(using=fixture.using),
-            InlineWorker(using=fixture.using),
-        )
+        self._worker = InlineWorker(using=fixture.using)
+        self._second_worker = InlineWorker(using=fixture.using)
         self._tracker = SideEffectTracker(
             fixture.using, job_id=fixture.job_id, observe=observe, rows=rows, outbox=outbox
         )
@@ -233,7 +231,7 @@ class IdempotencyChecker:
             competitor.abort()
         if competitor.error is not None:
             raise competitor.error
-        self._fixture.run_until_finished(self._worker, _skip_fault_injection)
+        self._fixture.run_until_finished(self._worker, lambda point: False)
         state = self._fixture.state
         failure = "" if state == State.DONE else self._fixture.last_failure
         snapshot = self._tracker.capture_changes_and_roll_back(self._fixture.rollback)
@@ -281,10 +279,6 @@ class IdempotencyChecker:
                 f"{self._fixture.last_failure or self._fixture.state}"
             )
         return self._tracker.capture_changes_and_roll_back(self._fixture.rollback)
-
-
-def _skip_fault_injection(_: InjectionPoint) -> bool:
-    return False
 
 
 _DUPLICATE_WRITE_HINT = (

@@ -1,4 +1,4 @@
-"""Observe a running task to find the points at which the fault assertions can inject a fault.
+"""Observe a running task to find the points at which `assert_idempotent()` can inject a fault.
 
 There is a point before each write, commit and lease check, and before the outcome is saved. Each is described
 by the task's own source line and the queue function that it calls.

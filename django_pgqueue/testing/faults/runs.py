@@ -1,4 +1,4 @@
-"""Run one job repeatedly from the same state, and simulate a competing worker, for the fault assertions."""
+"""Run one job repeatedly from the same state, and simulate a competing worker, for `assert_idempotent()`."""
 
 from __future__ import annotations
 
@@ -204,9 +204,7 @@ class CompetingWorker:
     the worker pauses at the next point without locks.
     """
 
-    def __init__(
-        self, fixture: IdempotencyTestJob, worker: InlineWorker, *, pause_at: int | None = None
-    ) -> None:
+    def __init__(self, fixture: IdempotencyTestJob, worker: InlineWorker, *, pause_at: int | None) -> None:
         self._fixture = fixture
         self._pause_at = pause_at
         self._points_reached = 0

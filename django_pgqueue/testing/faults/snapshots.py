@@ -1,4 +1,4 @@
-"""Capture and compare the effects of a task's runs, for the fault assertions.
+"""Capture and compare the effects of a task's runs, for `assert_idempotent()`.
 
 An effect consists of the rows that a run inserted, changed or deleted, the emails that it sent, and any value that the
 test observes.
@@ -304,7 +304,7 @@ class TableChangeTracker:
         ignored = self._varying_columns.get(table, set())
         new: Rows = Counter()
         for text, count in change.new.items():
-            row = {name: value for name, value in _parse_row(text).items() if name not in ignored}
+            row = {name: value for name, value in json.loads(text).items() if name not in ignored}
             new[json.dumps(row, ensure_ascii=False)] += count
         return TableRowChanges(new=new, removed=change.removed)
 
@@ -319,19 +319,14 @@ class TableChangeTracker:
             for (text,) in self._raw_connection.cursor().execute(_TABLE_ROWS_SQL.format(table)).fetchall()
         ]
         if table.rpartition(".")[2] == Job._meta.db_table:
-            rows = [text for text in rows if _parse_row(text)["id"] != self._job_id]
+            rows = [text for text in rows if json.loads(text)["id"] != self._job_id]
         return Counter(rows)
-
-
-def _parse_row(text: str) -> dict[str, Any]:
-    row: dict[str, Any] = json.loads(text)
-    return row
 
 
 def _count_column_values(rows: Rows) -> dict[str, Counter[str]]:
     columns: dict[str, Counter[str]] = {}
     for text, count in rows.items():
-        for name, value in _parse_row(text).items():
+        for name, value in json.loads(text).items():
             columns.setdefault(name, Counter())[json.dumps(value)] += count
     return columns
 
@@ -342,9 +337,9 @@ def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[st
     Rows with the same ID are compared column by column. Others are reported as unexpected or missing.
     """
     lines = []
-    missing_by_id = {row["id"]: (text, row) for text in missing if "id" in (row := _parse_row(text))}
+    missing_by_id = {row["id"]: (text, row) for text in missing if "id" in (row := json.loads(text))}
     for text in list(extra):
-        row = _parse_row(text)
+        row = json.loads(text)
         if row.get("id") in missing_by_id:
             other, expected_row = missing_by_id[row["id"]]
             differing = [
@@ -363,7 +358,7 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
         return []
     texts = [
         _shorten(
-            ", ".join(f"{name}={value!r}" for name, value in _parse_row(text).items() if value not in _EMPTY)
+            ", ".join(f"{name}={value!r}" for name, value in json.loads(text).items() if value not in _EMPTY)
         )
         for text in rows.elements()
     ]
