@@ -16,7 +16,7 @@ from django.db import connections, transaction
 
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
-from ..db.sql import OWN_STATEMENT
+from ..db.sql import OWN_STATEMENT, fetch_all
 from .enqueue import (
     COLUMNS,
     DUE_TIME,
@@ -266,9 +266,7 @@ def _insert_batch(
         return {}
     params = build_batch_enqueue_params([item.request for item in batch])
     params |= {"ids": [result.ids[item.position] for item in batch], "run_after": run_after}
-    with connections[using].cursor() as cursor:
-        cursor.execute(INSERT_BATCH, params)
-        return dict(cursor.fetchall())
+    return dict(fetch_all(INSERT_BATCH, params, using))
 
 
 _SQL_TYPES = {
@@ -318,9 +316,9 @@ def enqueue_jobs_with_different_options(
             jobs[position] = enqueue(request, notify=notify, using=using)
     for batch in split_into_batches(to_insert, lambda position: len(requests[position].payload)):
         rows = zip(*(requests[position] for position in batch), strict=True)
-        with connections[using].cursor() as cursor:
-            cursor.execute(INSERT_MIXED_JOBS, dict(zip(EnqueueRequest._fields, map(list, rows), strict=True)))
-            inserted = cursor.fetchall()
+        inserted = fetch_all(
+            INSERT_MIXED_JOBS, dict(zip(EnqueueRequest._fields, map(list, rows), strict=True)), using
+        )
         for position, (job_id, state, enqueued_at) in zip(batch, inserted, strict=True):
             jobs[position] = EnqueuedJob(job_id=job_id, state=state, enqueued_at=enqueued_at)
             request = requests[position]

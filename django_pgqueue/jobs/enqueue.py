@@ -429,9 +429,7 @@ def _replace_waiting_jobs(
     requests: Sequence[EnqueueRequest], *, notify: bool, using: str
 ) -> dict[str | None, EnqueuedJob]:
     """Overwrite the waiting jobs that have the requests' unique keys, and return the updated jobs by key."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(REPLACE, build_batch_enqueue_params(requests))
-        jobs_by_key = _map_jobs_by_unique_key(cursor.fetchall())
+    jobs_by_key = _map_jobs_by_unique_key(fetch_all(REPLACE, build_batch_enqueue_params(requests), using))
     for state in {holder.state for holder in jobs_by_key.values()} if notify else ():
         notify_workers_after_commit(state, using=using, queue=requests[0].queue)
     return jobs_by_key

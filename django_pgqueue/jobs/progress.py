@@ -11,9 +11,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from django.db import connections
-
-from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, unnest_sql
+from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
 from ..serialization import sanitize_text
 from .lease import Lease, LeaseKey, build_lease_sql_params
@@ -74,9 +72,7 @@ def save_progress(reports: Sequence[ProgressReport], *, using: str) -> set[Lease
         "stricts": [lease.is_strict for lease in leases],
         "progress": [json.dumps(serialize_progress(*report), ensure_ascii=False) for report in ordered],
     }
-    with connections[using].cursor() as cursor:
-        cursor.execute(UPDATE_PROGRESS, params)
-        return {(row[0], row[1], row[2]) for row in cursor.fetchall()}
+    return {(row[0], row[1], row[2]) for row in fetch_all(UPDATE_PROGRESS, params, using)}
 
 
 def get_job_progress(job: Job) -> Progress | None:

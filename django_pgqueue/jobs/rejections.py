@@ -13,12 +13,10 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db import connections
-
 from ..constants import WAITING_STATES, FailureKind, JobWriteKind, State, Verdict
 from ..db.connections import atomic_with_short_lock_timeout, bypass_current_transaction
 from ..db.errors import first_line_of_error, is_transient_error
-from ..db.sql import CLAIM_TIME, claimed_at_sql
+from ..db.sql import CLAIM_TIME, claimed_at_sql, fetch_all
 from ..log import log_extra, logger
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
@@ -153,9 +151,7 @@ SELECT_JOB_SNAPSHOTS = f"""
 
 def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey, JobSnapshot]:
     """Return the current state of each lease's job, by lease key. Deleted jobs are omitted."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(SELECT_JOB_SNAPSHOTS, build_lease_sql_params(leases))
-        rows = cursor.fetchall()
+    rows = fetch_all(SELECT_JOB_SNAPSHOTS, build_lease_sql_params(leases), using)
     return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
 
 

@@ -347,10 +347,10 @@ def task_result_from_lease(
         **(get_requested_start_time(payload) or {}),
         **decode_option_overrides(payload),
     }
+    if task is None:
+        changes["func"] = _make_placeholder_function(lease.task)
     return make_task_result(
-        copy_task_unvalidated(task, **changes)
-        if task
-        else copy_task_unvalidated(None, func=_make_placeholder_function(lease.task), **changes),
+        copy_task_unvalidated(task, **changes),
         lease.job_id,
         args,
         kwargs,
@@ -388,11 +388,9 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
         task.max_attempts or _get_backend_max_attempts(job.backend)
     ):
         changes["max_attempts"] = job.max_attempts
-    return (
-        copy_task_unvalidated(task, **changes)
-        if task
-        else copy_task_unvalidated(None, func=_make_placeholder_function(job.task), **changes)
-    )
+    if task is None:
+        changes["func"] = _make_placeholder_function(job.task)
+    return copy_task_unvalidated(task, **changes)
 
 
 def _get_unique_key_option(job: Job, task: Task | None) -> KeyRule | None:

@@ -1,6 +1,6 @@
 """Finish jobs that can no longer run.
 
-`cancel_expired_jobs()` cancels jobs that did not start before their expiry time. Every worker runs it periodically.
+`JobExpirer` cancels jobs that did not start before their expiry time. Every worker runs it periodically.
 `finalize_exhausted_jobs()` finishes jobs whose lease has expired and that cannot be attempted again. The
 worker loop calls it for the jobs that its scan for expired leases has found.
 """
@@ -52,9 +52,9 @@ EXPIRE = f"""
 """
 
 
-def cancel_expired_jobs(*, limit: int = EXPIRE_BATCH, using: str | None = None) -> int:
-    """Cancel up to `limit` waiting jobs whose `expires_at` time has passed, and return their number."""
-    return JobExpirer(using=get_queue_database(using)).run_once(limit)
+def cancel_expired_jobs(*, using: str | None = None) -> int:
+    """Cancel up to EXPIRE_BATCH waiting jobs whose `expires_at` time has passed, and return their number."""
+    return JobExpirer(using=get_queue_database(using)).run_once()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

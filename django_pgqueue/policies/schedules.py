@@ -28,10 +28,11 @@ from ..db.errors import (
     process_batch_isolating_errors,
 )
 from ..db.routing import format_command
+from ..db.sql import fetch_all
 from ..exceptions import InvalidPayload
 from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
-from ..jobs.lease import EPOCH
+from ..jobs.lease import EPOCH, to_epoch_microseconds
 from ..jobs.reporting import send_task_enqueued_for_jobs
 from ..jobs.results import get_schedule_databases
 from ..log import log_extra, logger
@@ -196,9 +197,7 @@ class Scheduler:
             "skipped_ids": list(self._skip_until),
             "limit": MAX_DUE_SCHEDULES,
         }
-        with connections[self.using].cursor() as cursor:
-            cursor.execute(DUE_SCHEDULES, params)
-            return [DueSchedule(*row) for row in cursor.fetchall()]
+        return [DueSchedule(*row) for row in fetch_all(DUE_SCHEDULES, params, self.using)]
 
     def _try_plan_schedule(self, schedule: DueSchedule, now: datetime) -> SchedulePlan | None:
         """Work out which jobs a due schedule needs. On failure, save the error on the schedule and return
@@ -222,13 +221,11 @@ class Scheduler:
         may be handling it.
         """
         with atomic_with_short_lock_timeout(self.using), transaction.atomic(using=self.using):
-            with connections[self.using].cursor() as cursor:
-                params: dict[str, Any] = {
-                    "ids": [plan.schedule.id for plan in plans],
-                    "versions": [plan.schedule.version for plan in plans],
-                }
-                cursor.execute(LOCK_SCHEDULES, params)
-                has_unfinished_job = dict(cursor.fetchall())
+            params = {
+                "ids": [plan.schedule.id for plan in plans],
+                "versions": [plan.schedule.version for plan in plans],
+            }
+            has_unfinished_job = dict(fetch_all(LOCK_SCHEDULES, params, self.using))
             locked_plans = [plan for plan in plans if plan.schedule.id in has_unfinished_job]
             requests = [
                 []
@@ -259,10 +256,10 @@ class Scheduler:
         params: dict[str, Any] = {
             "ids": [plan.schedule.id for plan, _ in executed],
             "occurrences": [
-                _to_epoch_microseconds(plan.occurrences[-1]) if plan.occurrences else None
+                to_epoch_microseconds(plan.occurrences[-1]) if plan.occurrences else None
                 for plan, _ in executed
             ],
-            "followings": [_to_epoch_microseconds(plan.next_run_at) for plan, _ in executed],
+            "followings": [to_epoch_microseconds(plan.next_run_at) for plan, _ in executed],
             "jobs": [jobs[-1].job_id if jobs else None for _, jobs in executed],
         }
         with connections[self.using].cursor() as cursor:
@@ -304,7 +301,7 @@ class Scheduler:
         )
 
     def _report_enqueued_jobs(self, plan: SchedulePlan, jobs: Sequence[EnqueuedJob]) -> None:
-        if plan.occurrences and not any(not job.existing for job in jobs):
+        if plan.occurrences and all(job.existing for job in jobs):
             reason = (
                 f"job {jobs[-1].job_id} has the same unique key and has not finished"
                 if jobs
@@ -421,10 +418,6 @@ def record_runs(runs: Sequence[tuple[str, datetime, int | None]], *, is_manual: 
     with connections[using].cursor() as cursor:
         cursor.execute(INSERT_RUNS, {**params, "is_manual": is_manual})
         cursor.execute(TRIM_RUNS, {"names": [*{*names}]})
-
-
-def _to_epoch_microseconds(moment: datetime) -> int:
-    return (moment - EPOCH) // MICROSECOND
 
 
 class DueSchedule(NamedTuple):

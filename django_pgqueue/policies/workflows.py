@@ -446,7 +446,7 @@ def update_dependents_and_report_cancellations(finished: Collection[JobEndedByQu
     Log each cancellation and send its signals.
     """
     if ids := [job.job_id for job in finished if job.has_dependents]:
-        report_cancelled_dependents(unblock_or_cancel_dependents(ids, using=using), using=using)
+        _update_dependents_of_job_ids(ids, using)
 
 
 def report_cancelled_dependents(cancelled: Collection[JobEndedByQueue], *, using: str) -> None:
@@ -491,9 +491,7 @@ class StuckWorkflowScanner:
         """Unblock or cancel one batch of workflow jobs whose prerequisites have finished, and return the
         count.
         """
-        with connections[self.using].cursor() as cursor:
-            cursor.execute(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size})
-            rows = cursor.fetchall()
+        rows = fetch_all(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size}, self.using)
         self.after = rows[-1][0] if len(rows) == self.page_size else 0
         unblockable_ids = [child for child, prerequisite_id, _ in rows if prerequisite_id is None]
         unsuccessful_ids = [
