@@ -429,10 +429,9 @@ def unblock_or_cancel_dependents_on_commit(finished: Collection[int], *, using: 
 
     If that fails, the periodic scan by `StuckWorkflowScanner` handles the waiting jobs later.
     """
-    if finished:
-        transaction.on_commit(
-            partial(_update_dependents_of_job_ids, list(finished), using), using=using, robust=True
-        )
+    if job_ids := list(finished):
+        # Django logs a failed callback by its name, which a partial() does not have.
+        transaction.on_commit(lambda: _update_dependents_of_job_ids(job_ids, using), using=using, robust=True)
 
 
 def _update_dependents_of_job_ids(finished: list[int], using: str) -> None:

@@ -128,6 +128,14 @@ def test_failed_step_cancels_dependents_and_retry_restores_them() -> None:
     assert results.last.return_value == 16
 
 
+def test_cancellation_succeeds_if_its_dependents_cannot_be_updated(monkeypatch, caplog) -> None:
+    first, _ = chain(add.s(1), add.s(2)).enqueue()
+    monkeypatch.setattr(workflows, "_update_dependents_of_job_ids", lambda *args: 1 / 0)
+    assert operations.cancel(first)
+    assert states() == ["cancelled", "blocked"]
+    assert "division by zero" in caplog.text
+
+
 def test_retry_does_not_restore_manually_cancelled_dependent() -> None:
     first, second, third = chain(fail.s(), add.s(1), add.s(2)).enqueue()
     run_worker()
