@@ -189,7 +189,7 @@ def perform_job_action(
     results, unprocessed = apply_operation_within_time_limit(
         operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations
     )
-    changed_ids = [job_id for job_id, result in results.items() if result.accepted]
+    changed_ids = [job_id for job_id, result in results.items() if result.changed]
     log_admin_action(request, job_action, changed_ids)
     show_action_result_messages(request, job_action, results, unprocessed)
     return len(changed_ids)
@@ -382,7 +382,7 @@ def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Seque
 
 
 def _count_reasons_for_skipping(results: Mapping[int, OperationResult]) -> list[tuple[str, int]]:
-    reasons = limit_reasons(Counter(result.message for result in results.values() if not result.accepted))
+    reasons = limit_reasons(Counter(result.message for result in results.values() if not result.changed))
     lines = []
     for reason, count in sorted(reasons.items()):
         text = _(reason).removesuffix(".")  # The reason for a refused retry is a whole sentence.
@@ -398,7 +398,7 @@ def show_action_result_messages(
     request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
     """Show admin messages that say how many jobs an action changed or skipped, and why."""
-    accepted = Counter(result.message for result in results.values() if result.accepted)
+    accepted = Counter(result.message for result in results.values() if result.changed)
     for reason, count in sorted(accepted.items()):
         text = ngettext(
             "%(action)s: %(count)s job changed: %(outcome)s.",
@@ -492,7 +492,7 @@ def delete_jobs(job_admin: JobAdmin, request: HttpRequest, ids: list[int]) -> di
 
 def show_deletion_messages(request: HttpRequest, results: Mapping[int, OperationResult]) -> None:
     """Show admin messages that say how many jobs were deleted or skipped, and why."""
-    skipped = Counter(result.message for result in results.values() if not result.accepted)
+    skipped = Counter(result.message for result in results.values() if not result.changed)
     deleted = len(results) - skipped.total()
     if deleted or not skipped:
         text = ngettext("%(count)s job deleted.", "%(count)s jobs deleted.", deleted)

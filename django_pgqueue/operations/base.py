@@ -50,11 +50,6 @@ class OperationResult:
         """The number of changed jobs."""
         return sum(self.outcomes.values())
 
-    @property
-    def accepted(self) -> bool:
-        """Whether any job was changed."""
-        return bool(self)
-
     def __bool__(self) -> bool:
         return bool(self.outcomes)
 

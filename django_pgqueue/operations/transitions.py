@@ -347,7 +347,7 @@ def _change_jobs(
         dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
     if dependents:  # Wait for locks, because a skipped dependent would never be retried.
         _change_jobs(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
-    for state in {result.state for result in results.values() if result.accepted}:
+    for state in {result.state for result in results.values() if result.changed}:
         if state == State.RUNNING:
             notify_cancellation(using=using)
         elif state != State.BLOCKED:
@@ -457,7 +457,7 @@ def _get_cancelled_dependents(cursor: Any, results: Mapping[int, OperationResult
 
     The caller retries these dependent jobs too. Their IDs are the keys of the returned dictionary.
     """
-    retried = [job_id for job_id, result in results.items() if result.accepted]
+    retried = [job_id for job_id, result in results.items() if result.changed]
     if retried:
         cursor.execute(CANCELLED_DEPENDENTS, {"ids": retried})
     return {row[0]: ANY_GENERATION for row in cursor.fetchall()} if retried else {}

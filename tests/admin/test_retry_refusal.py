@@ -28,7 +28,7 @@ def test_retry_is_refused(make_job: Callable[..., Job], state: str, unique_key: 
         make_job(state, unique_key=unique_key),
     )
     result = operations.retry(job)
-    assert (result.accepted, result.message, result.state) == (False, REASON, state)
+    assert (bool(result), result.message, result.state) == (False, REASON, state)
     bulk_result = operations.retry([job, other])
     assert (bulk_result.changed, bulk_result.skipped) == (1, {REASON: 1})
     assert dict(Job.objects.values_list("pk", "state")) == {job.pk: state, other.pk: "ready"}

@@ -198,7 +198,7 @@ def test_retry_with_unique_key_conflict_reports_conflicting_job() -> None:
     assert old.cancel()
     holder = noop.using(unique_key="k").enqueue()
     reply = operations.retry(old)
-    assert (reply.accepted, reply.holder) == (False, int(holder.id))
+    assert (bool(reply), reply.holder) == (False, int(holder.id))
     assert str(reply) == f"another unfinished job has the same unique key: job {holder.id}"
 
 

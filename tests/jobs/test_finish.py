@@ -88,7 +88,7 @@ def test_claim_count_of_a_job_never_decreases():
     assert (lease.generation, lease.attempt) == (2, 1)
     consumer.release(lease, delay=timedelta(hours=1))
     assert counters() == ("scheduled", 2, 0, 2)
-    assert operations.run_now(job_id).accepted
+    assert operations.run_now(job_id)
     lease = claim_one("c")
     consumer.fail(lease, ValueError(), delay=timedelta(0))
     assert counters() == ("ready", 3, 1, 3)
@@ -96,7 +96,7 @@ def test_claim_count_of_a_job_never_decreases():
     assert (lease.generation, lease.attempt) == (5, 3)
     fail(lease)
     assert counters() == ("failed", 5, 3, 5)
-    assert operations.retry(job_id).accepted
+    assert operations.retry(job_id)
     assert counters() == ("ready", 5, 0, 5)
     assert claim_one("f").key[:2] == (job_id, 6)
     assert row(job_id).worker_ids == ["a", "b", "c", "d", "e", "f"]

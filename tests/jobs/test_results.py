@@ -175,7 +175,7 @@ def test_job_that_operator_retries_is_ready_again_and_keeps_its_history() -> Non
     result = succeed.using(max_attempts=1).enqueue()
     (lease,) = claim(worker=WORKER)
     fail(lease, ValueError("no"))
-    assert retry(int(result.id)).accepted
+    assert retry(int(result.id)).changed
     result.refresh()
     assert (result.status, result.finished_at) == (TaskResultStatus.READY, None)
     assert (result.worker_ids, len(result.errors)) == ([WORKER], 1)

@@ -102,7 +102,7 @@ def test_revoking_lease_requeues_job_and_rejects_completion_by_old_worker() -> N
     job_id = new_job(max_attempts=3)
     lease = claim_one("A")
     reply = operations.revoke_lease(job_id, generation=lease.generation, by="anna")
-    assert (reply.accepted, reply.message) == (True, "ready")
+    assert (bool(reply), reply.message) == (True, "ready")
     job = row(job_id)
     assert (job.state, job.generation, job.attempts, job.lease_until) == ("ready", 1, 1, None)
     event = Event.objects.get()
@@ -119,7 +119,7 @@ def test_revoke_lease_applies_only_to_the_current_claim() -> None:
     expire(job_id)
     (newer,) = reclaim.reclaim(worker="B")
     reply = operations.revoke_lease(job_id, generation=1)
-    assert (reply.accepted, reply.message) == (False, "the job has been claimed again")
+    assert (bool(reply), reply.message) == (False, "the job has been claimed again")
     assert consumer.complete(newer) == Verdict.ACCEPTED
     assert operations.revoke_lease(job_id, generation=2).message == "the job has already finished as done"
 
@@ -129,7 +129,7 @@ def test_revoking_lease_of_last_attempt_requires_cancelling_the_job_first() -> N
     job_id = new_job(max_attempts=1)
     claim_one()
     reply = operations.revoke_lease(job_id, generation=1)
-    assert (reply.accepted, reply.message) == (False, "the job is in its last attempt; cancel it instead")
+    assert (bool(reply), reply.message) == (False, "the job is in its last attempt; cancel it instead")
     assert operations.cancel(job_id).message == "cancellation requested"
     assert operations.revoke_lease(job_id, generation=1).message == "cancelled"
     job = row(job_id)
@@ -139,8 +139,8 @@ def test_revoking_lease_of_last_attempt_requires_cancelling_the_job_first() -> N
 def test_move_changes_queue_and_priority_and_records_event() -> None:
     job_id = new_job(priority=1)
     assert operations.move(job_id, queue="receipts", priority=5, by="anna").message == "ready"
-    assert operations.move(job_id, priority=-100).accepted
-    assert operations.move(job_id, queue="receipts").accepted
+    assert operations.move(job_id, priority=-100).changed
+    assert operations.move(job_id, queue="receipts").changed
     job = row(job_id)
     assert (job.queue, job.priority, job.state) == ("receipts", -100, "ready")
     events = Event.objects.order_by("pk").values_list("kind", "actor", "note")
@@ -199,7 +199,7 @@ def test_move_to_unconfigured_queue_raises(settings: Any) -> None:
         match="Queue 'emials' is not listed under QUEUES in the TASKS setting. Choices are: default, emails",
     ):
         operations.move(job_id, queue="emials")
-    assert operations.move(job_id, queue="emails").accepted
+    assert operations.move(job_id, queue="emails").changed
 
 
 def test_cancellation_is_marked_as_forced_only_for_running_jobs() -> None:
@@ -231,11 +231,11 @@ def test_lock_timeout_is_reported_without_breaking_caller_transaction(
         with connection.cursor() as cursor:  # The caller's transaction is usable and keeps its lock_timeout.
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
-        assert operations.cancel(new_job()).accepted
+        assert operations.cancel(new_job()).changed
         with connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
-    assert operations.cancel(job_id).accepted
+    assert operations.cancel(job_id).changed
 
 
 def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.MonkeyPatch) -> None:

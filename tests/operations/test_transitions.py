@@ -93,7 +93,7 @@ def test_operation_changes_job_only_in_allowed_states(operation, state):
     before = Job.objects.filter(pk=job_id).values().get()
     reply = OPERATIONS[operation](job_id)
     accepted, message, after = EXPECTED_RESULTS[operation][state]
-    assert (reply.accepted, reply.message, row(job_id).state) == (accepted, message, after)
+    assert (bool(reply), reply.message, row(job_id).state) == (accepted, message, after)
     if not accepted:
         assert Job.objects.filter(pk=job_id).values().get() == before
 
@@ -101,7 +101,7 @@ def test_operation_changes_job_only_in_allowed_states(operation, state):
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_operation_on_deleted_job_is_not_accepted(operation):
     reply = OPERATIONS[operation](987654321)
-    assert (reply.accepted, reply.message) == (False, "the job no longer exists")
+    assert (bool(reply), reply.message) == (False, "the job no longer exists")
 
 
 # The kind and note of the event that each accepted operation records.
@@ -124,8 +124,8 @@ def test_event_is_recorded_only_if_operation_succeeds(operation, state):
     Event.objects.all().delete()
     reply = OPERATIONS[operation](job_id, by="anna")
     job = row(job_id)
-    assert reply.accepted == ((operation, state) in EVENTS)
-    expected = [(job_id, job.generation, "anna", *EVENTS[operation, state])] if reply.accepted else []
+    assert bool(reply) == ((operation, state) in EVENTS)
+    expected = [(job_id, job.generation, "anna", *EVENTS[operation, state])] if reply.changed else []
     assert list(Event.objects.values_list("job_id", "generation", "actor", "kind", "note")) == expected
     assert list(Event.objects.values_list("previous_state", flat=True)) == [state] * len(expected)
 
@@ -145,7 +145,7 @@ def test_operation_and_event_are_atomic(operation):
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_event DROP CONSTRAINT shut")
     with transaction.atomic():
-        assert OPERATIONS[operation](job_id).accepted
+        assert OPERATIONS[operation](job_id).changed
         transaction.set_rollback(True)
     assert (row(job_id).state, Event.objects.count()) == (before, event_count)
 
@@ -187,7 +187,7 @@ def test_event_timestamp_is_taken_after_lock_wait():
 )
 def test_actor_name_is_sanitized_and_truncated(name):
     job_id = create_job_in_state("ready")
-    assert operations.cancel(job_id, by=name).accepted
+    assert operations.cancel(job_id, by=name)
     actor = Event.objects.get().actor
     assert actor == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
@@ -199,7 +199,7 @@ def test_retry_resets_attempts_but_keeps_claim_counter_and_history():
     consumer.fail(expire_and_reclaim(old, "B"), ValueError("again"))
     assert (row(job_id).state, row(job_id).attempts) == ("failed", 2)
 
-    assert operations.retry(job_id).accepted
+    assert operations.retry(job_id)
     job = row(job_id)
     assert (job.state, job.attempts, job.generation) == ("ready", 0, 2)
     assert job.finished_at is job.cancel_requested_at is job.lease_until is job.result is None
@@ -263,7 +263,7 @@ def test_run_now_skips_backoff_and_keeps_attempt_count():
     job_id = new_job()
     consumer.fail(claim_one(), ValueError(), delay=timedelta(hours=1))
     assert jobs_claim.claim(worker="B") == []
-    assert operations.run_now(job_id).accepted
+    assert operations.run_now(job_id)
     lease = claim_one("B")
     assert (lease.generation, lease.attempt) == (2, 2)
 
@@ -301,11 +301,11 @@ def test_retrying_finished_job_reports_conflict_if_its_unique_key_was_reused(sta
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
     reply = operations.retry(first.job_id)
-    assert (reply.accepted, reply.message) == (False, "another unfinished job has the same unique key")
+    assert (bool(reply), reply.message) == (False, "another unfinished job has the same unique key")
     assert row(first.job_id).state in FINISHED_STATES
 
     operations.cancel(second.job_id)
-    assert operations.retry(first.job_id).accepted
+    assert operations.retry(first.job_id)
     assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
 
 
@@ -330,7 +330,7 @@ def test_retry_key_conflict_leaves_caller_transaction_usable():
     finish_job("done", first.job_id)
     enqueue(UNIQUE_REQUEST)
     with transaction.atomic():
-        assert not operations.retry(first.job_id).accepted
+        assert not operations.retry(first.job_id)
         other = new_job()
     assert row(other).state == "ready"
 
@@ -373,5 +373,5 @@ def test_manual_retry_fails_when_unique_key_is_taken() -> None:
     new = unique.enqueue()
     assert new.id != old.id
     reply = retry(int(old.id))
-    assert (reply.accepted, reply.message) == (False, "another unfinished job has the same unique key")
+    assert (bool(reply), reply.message) == (False, "another unfinished job has the same unique key")
     assert Job.objects.get(pk=old.id).state == State.FAILED

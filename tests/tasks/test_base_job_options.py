@@ -94,7 +94,7 @@ def test_job_overrides_still_apply_after_manual_retry() -> None:
         assert (claimed_job.options.timeout, claimed_job.lease.duration) == (3600, timedelta(minutes=2))
         assert outcome is not None and outcome.delay == timedelta(minutes=7)
         Job.objects.update(state="failed", finished_at="2030-01-01T00:00Z", lease_until=None)
-        assert operations.retry(int(result.id)).accepted
+        assert operations.retry(int(result.id))
 
 
 @pytest.mark.django_db(transaction=True)

@@ -107,7 +107,7 @@ def test_sensitive_argument_is_hidden_if_its_position_is_unknown(site: Site, sig
 def test_cancellation_of_a_moved_job_is_reported_in_its_new_queue(site: Site, key: str) -> None:
     site.run("add.apply_async([1, 2], task_id=key, queue='unserved', countdown=600).id", key=key)
 
-    site.run("operations.move(id, queue='celery'); operations.cancel(id).accepted", id=site.jobs(key)[0].id)
+    site.run("operations.move(id, queue='celery'); operations.cancel(id).changed", id=site.jobs(key)[0].id)
 
     assert site.wait_for_result(key)[0] == "REVOKED"
 
@@ -117,7 +117,7 @@ def test_cancelled_task_cannot_continue_by_retrying(thread_site: Site, key: str)
     thread_site.wait_for_note(key, "waiting")
     (job,) = thread_site.jobs(key)
 
-    thread_site.run("operations.cancel(id).accepted", id=job.id)
+    thread_site.run("operations.cancel(id).changed", id=job.id)
     thread_site.workers[0].wait_for_output(f"Job {job.id} ({job.task}) is being cancelled")
     thread_site.open_gate(key)
 
@@ -161,7 +161,7 @@ def test_cancelling_in_the_admin_revokes_the_result(site: Site, key: str) -> Non
 def test_operator_can_retry_a_failed_task(site: Site, key: str) -> None:
     (job,) = site.wait_for_jobs(site.run("fail_late.apply_async([key], task_id=key).id", key=key))
 
-    assert site.run("operations.retry(id).accepted", id=job.id)
+    assert site.run("operations.retry(id).changed", id=job.id)
 
     site.wait_for_jobs(key)
     assert site.events(key) == ["started", "started"]
@@ -172,7 +172,7 @@ def test_operator_cannot_retry_a_member_of_a_chord(site: Site, key: str, member:
     site.run(f"chord([{member}, add.s(1, 2)])(total.s()).id", key=key)
     (job,) = site.wait_for_jobs(key)
 
-    accepted, message = site.run("r = operations.retry(id); r.accepted, r.message", id=job.id)
+    accepted, message = site.run("r = operations.retry(id); bool(r), r.message", id=job.id)
 
     assert not accepted and "chord" in message
 
@@ -184,5 +184,5 @@ def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(sit
 
     assert "Beautiful is better than ugly" not in site.workers[0].output
     site.wait_until(lambda: site.jobs(key)[0].state == "scheduled", "the job is postponed")
-    site.run("operations.cancel(id).accepted", id=site.jobs(key)[0].id)
+    site.run("operations.cancel(id).changed", id=site.jobs(key)[0].id)
     assert site.wait_for_result(key)[0] == "REVOKED"

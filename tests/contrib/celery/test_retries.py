@@ -120,7 +120,7 @@ def test_polling_for_a_chord_is_not_a_failure(new_site: Callable[..., Site]) -> 
 
     assert stop_and_count(site) == {"celery:celery.chord_unlock": (1, 0, 0)}
     assert site.failures(first.id) == []
-    assert not site.run("operations.retry(id).accepted", id=first.id)
+    assert not site.run("operations.retry(id).changed", id=first.id)
 
 
 def test_job_is_shown_as_retried_with_celerys_attempt_number(site: Site, key: str) -> None:

@@ -153,7 +153,7 @@ def test_operator_can_revoke_lease_only_if_attempts_remain(harness: ProcessHarne
     once, several = (enqueue(harness, "plain", "hang", attempts) for attempts in (ONE, SEVERAL))
     start_worker(harness, "threads", 3)
     harness.wait_note("started", count=2)
-    results = [operations.revoke_lease(job, generation=1).accepted for job in (once, several)]
+    results = [bool(operations.revoke_lease(job, generation=1)) for job in (once, several)]
     harness.wait_state(several, "done")
     assert results == [False, True]
     assert get_result(harness, once) == Result("running", 1, 1, [])

@@ -405,7 +405,7 @@ class JobStateMachine(RuleBasedStateMachine):
         if job is not None:
             expected = job.cancel()
             reply = self.run_on(number, lambda: operations.cancel(job.id))
-            assert reply.accepted is (expected is not None)
+            assert bool(reply) is (expected is not None)
             assert reply.message == (expected or f"the job has already finished as {job.state}")
 
     @requires_job(*FINISHED)
@@ -420,8 +420,8 @@ class JobStateMachine(RuleBasedStateMachine):
             and self.is_taken(job.unique_key, but=job.id)
         )
         reply = self.run_on(number, lambda: operations.retry(job.id))
-        assert reply.accepted is (job.state in FINISHED and not taken)
-        if reply.accepted:
+        assert bool(reply) is (job.state in FINISHED and not taken)
+        if reply:
             job.retry()
 
     @requires_job("scheduled")
@@ -430,8 +430,8 @@ class JobStateMachine(RuleBasedStateMachine):
         job = self.pick_job(pick, "scheduled", "ready", "running", "done")
         if job is not None:
             reply = self.run_on(number, lambda: operations.run_now(job.id))
-            assert reply.accepted is (job.state == "scheduled")
-            if reply.accepted:
+            assert bool(reply) is (job.state == "scheduled")
+            if reply:
                 job.becomes_due()
 
     @requires_job(*FINISHED)

@@ -218,8 +218,8 @@ class PolicyStateMachine(JobStateMachine):
             return
         operation = build_reschedule_operation(HOUR if later else HOUR * 0)
         reply = self.run_on(number, lambda: apply_operation_to_job(operation, job.id))
-        assert reply.accepted is (job.state in WAITING)
-        if reply.accepted:
+        assert bool(reply) is (job.state in WAITING)
+        if reply.changed:
             job.becomes_due(later=later)
 
 

@@ -38,7 +38,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     assert set(messages) <= {"cancelled", "cancellation requested"}
     for job_id, reply, claimed in zip(job_ids, replies, claims, strict=True):
         job = row(job_id)
-        assert reply.accepted
+        assert reply.changed
         assert job.cancel_requested_at is not None
         if reply.message == "cancelled":
             assert claimed == []
@@ -62,7 +62,7 @@ def test_cancel_racing_with_completion_never_overwrites_result():
     for job_id, reply in zip(job_ids, replies, strict=True):
         job = row(job_id)
         assert (job.state, job.result) == ("done", "result")
-        if reply.accepted:
+        if reply.changed:
             assert reply.message == "cancellation requested"
             assert job.cancel_requested_at <= job.finished_at
         else:
@@ -114,15 +114,15 @@ def test_cancelling_job_that_is_being_completed_reports_it_already_finished():
         cancelling = DatabaseThread(lambda: operations.cancel(job_id))
         wait_until_blocked(cancelling.pid)
     reply = cancelling.result()
-    assert (reply.accepted, reply.message) == (False, "the job has already finished as done")
+    assert (bool(reply), reply.message) == (False, "the job has already finished as done")
 
 
 def test_concurrent_retries_of_same_job_apply_once():
     job_id = new_job()
     consumer.complete(claim_one())
     with transaction.atomic():
-        assert operations.retry(job_id).accepted
+        assert operations.retry(job_id)
         second = DatabaseThread(lambda: operations.retry(job_id))
         wait_until_blocked(second.pid)
     reply = second.result()
-    assert (reply.accepted, reply.message) == (False, "the job is ready")
+    assert (bool(reply), reply.message) == (False, "the job is ready")

@@ -32,7 +32,7 @@ def test_concurrent_revocation_and_completion_have_one_winner() -> None:
         lambda number: consumer.complete(leases[job_ids[number]]),
     )
     for job_id, reply, verdict in zip(job_ids, replies, verdicts, strict=True):
-        if reply.accepted:
+        if reply.changed:
             assert (verdict, row(job_id).state) == (Verdict.NOT_RUNNING, "ready")
         else:
             assert (verdict, row(job_id).state) == (Verdict.ACCEPTED, "done")

@@ -168,7 +168,7 @@ def test_job_with_unknown_task_fails_only_after_a_grace_period() -> None:
     lease = claim_one()
     assert not try_postpone(lease)
     fail(lease, ImportError("gone"))
-    assert retry(job_id).accepted
+    assert retry(job_id).changed
     assert try_postpone(claim_one())
     assert Event.objects.filter(job_id=job_id, kind=EventKind.UNKNOWN_TASK).count() == 2
 
