@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 from itertools import chain
 from typing import Any
 
-from django.db import connections
 from django.db.models import Count, Q
 from django.db.models.functions import Now
 
@@ -16,7 +15,7 @@ from .. import conf
 from ..conf import Thresholds
 from ..constants import ALL_QUEUES, JobWriteKind
 from ..db.routing import get_queue_database
-from ..db.sql import OWN_STATEMENT
+from ..db.sql import OWN_STATEMENT, fetch_all
 from ..models import Rejection
 from . import health, stalls
 from .counts import give_up_on_slow_count
@@ -272,18 +271,14 @@ RECENT_RERUNS = """
 
 def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
     params: dict[str, Any] = {"over": HOUR, "most": MAX_SCANNED_ROWS, "jobs": MAX_RERUNS}
-    with connections[using].cursor() as cursor:
-        cursor.execute(RECENT_RERUNS, params)
-        for row in cursor.fetchall():
-            yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))
+    for row in fetch_all(RECENT_RERUNS, params, using):
+        yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))
 
 
 def fetch_database_time(using: str) -> datetime:
     """Return the current time on the database's clock."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(f"SELECT statement_timestamp() {OWN_STATEMENT}")
-        now: datetime = cursor.fetchone()[0]
-        return now
+    now: datetime = fetch_all(f"SELECT statement_timestamp() {OWN_STATEMENT}", None, using)[0][0]
+    return now
 
 
 # Find the holder and age of the oldest snapshot. While it exists, VACUUM cannot remove rows changed after it,
@@ -310,9 +305,7 @@ OLDEST_SNAPSHOT = f"""
 
 
 def _fetch_oldest_snapshot(using: str) -> OldestDatabaseSnapshot:
-    with connections[using].cursor() as cursor:
-        cursor.execute(OLDEST_SNAPSHOT)
-        holder, name, since, transactions, all_sessions_visible = cursor.fetchone()
+    holder, name, since, transactions, all_sessions_visible = fetch_all(OLDEST_SNAPSHOT, None, using)[0]
     return OldestDatabaseSnapshot(
         holder=holder or "",
         name=name or "",

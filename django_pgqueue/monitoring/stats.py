@@ -19,6 +19,7 @@ from django.db import DatabaseError, connections
 from ..constants import State
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
+from ..db.sql import fetch_all
 from ..jobs.lease import Lease
 from ..jobs.outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from ..log import log_extra, logger
@@ -65,6 +66,10 @@ BUCKET_COUNT = len(DURATION_BOUNDS) + 1
 
 FLUSH_SECONDS = 10.0
 
+_COUNT_COLUMNS = ("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected")
+_DURATION_COLUMNS = ("wait_seconds", "run_seconds")
+_HISTOGRAM_COLUMNS = ("wait_histogram", "run_histogram")
+
 
 class TaskStatsCounters:
     """A worker's in-memory statistics for one task in one queue, such as job counts and run times.
@@ -73,19 +78,8 @@ class TaskStatsCounters:
     retried jobs needed, are only exported to Prometheus.
     """
 
-    SCALARS = (
-        "claimed",
-        "reclaimed",
-        "done",
-        "failed",
-        "cancelled",
-        "retried",
-        "released",
-        "rejected",
-        "wait_seconds",
-        "run_seconds",
-    )
-    HISTOGRAMS = ("wait_histogram", "run_histogram")
+    SCALARS = (*_COUNT_COLUMNS, *_DURATION_COLUMNS)
+    HISTOGRAMS = _HISTOGRAM_COLUMNS
     MAXIMA = ("wait_max", "run_max")  # These cover only the time since the last flush.
     __slots__ = (*SCALARS, *MAXIMA, *HISTOGRAMS, "multi_attempt_histogram", "multi_attempt_sum")
 
@@ -299,9 +293,6 @@ def estimate_duration_quantile(
     return timedelta(seconds=DURATION_BOUNDS[-1])
 
 
-_COUNT_COLUMNS = ("claimed", "reclaimed", "done", "failed", "cancelled", "retried", "released", "rejected")
-_DURATION_COLUMNS = ("wait_seconds", "run_seconds")
-_HISTOGRAM_COLUMNS = ("wait_histogram", "run_histogram")
 _COLUMNS = ", ".join((*TaskStatsCounters.SCALARS, *TaskStatsCounters.MAXIMA, *_HISTOGRAM_COLUMNS))
 # Histograms are passed as text, because unnest() would flatten an array of arrays.
 _FLUSH_ARRAYS = ", ".join(
@@ -446,14 +437,14 @@ class StatsPruner:
             return 0
 
 
-def build_queue_totals_sql(buckets: int) -> str:
+def build_queue_totals_sql() -> str:
     """Return the SQL that sums each queue's recent statistics and finds the minute of its last claim.
 
     The query scans a range of the primary key. It sums each histogram bucket in a separate expression, which
     is ten times faster than unnesting the arrays.
     """
     histograms = (
-        f"ARRAY[{', '.join(f'COALESCE(sum({name}[{i}]), 0)' for i in range(1, buckets + 1))}]::bigint[]"
+        f"ARRAY[{', '.join(f'COALESCE(sum({name}[{i}]), 0)' for i in range(1, BUCKET_COUNT + 1))}]::bigint[]"
         for name in _HISTOGRAM_COLUMNS
     )
     return f"""
@@ -465,7 +456,7 @@ def build_queue_totals_sql(buckets: int) -> str:
     """
 
 
-_QUEUE_TOTALS = build_queue_totals_sql(BUCKET_COUNT)
+_QUEUE_TOTALS = build_queue_totals_sql()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -514,42 +505,31 @@ class RecentQueueStats:
 
 def fetch_recent_stats(period: timedelta, *, using: str) -> dict[str, RecentQueueStats]:
     """Return the statistics for the most recent `period`, keyed by queue name."""
-    with connections[using].cursor() as cursor:
-        params: dict[str, Any] = {"over": period}
-        cursor.execute(_QUEUE_TOTALS, params)
-        stats_by_queue = {}
-        for (
-            queue,
-            *counters,
-            wait_seconds,
-            run_seconds,
-            wait_max,
-            run_max,
-            wait_histogram,
-            run_histogram,
-            claimed_at,
-        ) in cursor.fetchall():
-            claimed, reclaimed, done, failed, cancelled, retried, released, rejected = counters
-            stats_by_queue[queue] = RecentQueueStats(
-                period=period,
-                claimed=claimed,
-                reclaimed=reclaimed,
-                done=done,
-                failed=failed,
-                cancelled=cancelled,
-                retried=retried,
-                released=released,
-                rejected=rejected,
-                timed_attempts=sum(run_histogram),
-                wait_mean=get_mean_duration(wait_histogram, wait_seconds),
-                wait_p50=estimate_duration_quantile(wait_histogram, 0.5, wait_max),
-                wait_p95=estimate_duration_quantile(wait_histogram, 0.95, wait_max),
-                run_mean=get_mean_duration(run_histogram, run_seconds),
-                run_p50=estimate_duration_quantile(run_histogram, 0.5, run_max),
-                run_p95=estimate_duration_quantile(run_histogram, 0.95, run_max),
-                claimed_at=claimed_at,
-            )
-        return stats_by_queue
+    stats_by_queue = {}
+    for (
+        queue,
+        *counters,
+        wait_seconds,
+        run_seconds,
+        wait_max,
+        run_max,
+        wait_histogram,
+        run_histogram,
+        claimed_at,
+    ) in fetch_all(_QUEUE_TOTALS, {"over": period}, using):
+        stats_by_queue[queue] = RecentQueueStats(
+            period=period,
+            **dict(zip(_COUNT_COLUMNS, counters, strict=True)),
+            timed_attempts=sum(run_histogram),
+            wait_mean=get_mean_duration(wait_histogram, wait_seconds),
+            wait_p50=estimate_duration_quantile(wait_histogram, 0.5, wait_max),
+            wait_p95=estimate_duration_quantile(wait_histogram, 0.95, wait_max),
+            run_mean=get_mean_duration(run_histogram, run_seconds),
+            run_p50=estimate_duration_quantile(run_histogram, 0.5, run_max),
+            run_p95=estimate_duration_quantile(run_histogram, 0.95, run_max),
+            claimed_at=claimed_at,
+        )
+    return stats_by_queue
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -590,8 +570,6 @@ def fetch_job_stats_time_series(period: timedelta, *, step: timedelta, using: st
 
     The oldest interval comes first. Intervals without activity are omitted.
     """
-    with connections[using].cursor() as cursor:
-        params: dict[str, Any] = {"over": period, "step": step}
-        cursor.execute(TIME_SERIES, params)
-        names = TimeSeriesPoint.__dataclass_fields__
-        return [TimeSeriesPoint(**dict(zip(names, row, strict=True))) for row in sorted(cursor.fetchall())]
+    rows = fetch_all(TIME_SERIES, {"over": period, "step": step}, using)
+    names = TimeSeriesPoint.__dataclass_fields__
+    return [TimeSeriesPoint(**dict(zip(names, row, strict=True))) for row in sorted(rows)]

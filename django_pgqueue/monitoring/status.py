@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-from django.db import connections
 from django.db.models import F, TextChoices
 from django.db.models.functions import Now
 from django.utils.translation import gettext as _
@@ -417,9 +416,8 @@ def is_any_job_owned_by_dead_worker(workers: Iterable[WorkerStatus], *, using: s
     dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:
         return False
-    with connections[using].cursor() as cursor:
-        cursor.execute(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS})
-        return bool(cursor.fetchone()[0])
+    rows = fetch_all(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS}, using)
+    return bool(rows[0][0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -500,9 +498,8 @@ def fetch_failure_groups(
     newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
-    with atomic_without_jit(using), connections[using].cursor() as cursor:
-        cursor.execute(FAILURE_GROUPS, params)
-        rows = cursor.fetchall()
+    with atomic_without_jit(using):
+        rows = fetch_all(FAILURE_GROUPS, params, using)
     names = FailureGroup.__dataclass_fields__
     columns = [dict(zip(names, row[:-1], strict=True)) for row in rows]
     groups = [FailureGroup(**each) for each in columns]
@@ -531,9 +528,8 @@ def fetch_failed_job_ids(
     `fetch_failure_groups()`.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
-    with connections[using].cursor() as cursor:
-        cursor.execute(FAILED_JOBS, params)
-        return {(task, exception, kind): ids for task, exception, kind, ids in cursor.fetchall()}
+    rows = fetch_all(FAILED_JOBS, params, using)
+    return {(task, exception, kind): ids for task, exception, kind, ids in rows}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

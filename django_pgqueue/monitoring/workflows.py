@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from django.db import connections
-
 from ..constants import State
+from ..db.sql import fetch_all
 
 # The number of stages that are read before the job's own stage, and the number read after it.
 MAX_ADJACENT_STAGES = 10
@@ -104,11 +103,8 @@ COUNT_JOBS_BY_STAGE = """
 def get_workflow_progress(job_id: int, *, using: str) -> WorkflowProgress:
     """Return the stages of a job's workflow, using one query. A job without dependencies has no stages."""
     depth = MAX_ADJACENT_STAGES + 1  # The extra stage shows whether the workflow continues.
-    with connections[using].cursor() as cursor:
-        cursor.execute(
-            COUNT_JOBS_BY_STAGE, {"job_id": job_id, "depth": depth, "max_jobs": MAX_COUNTED_JOBS_PER_STAGE}
-        )
-        rows = cursor.fetchall()
+    params = {"job_id": job_id, "depth": depth, "max_jobs": MAX_COUNTED_JOBS_PER_STAGE}
+    rows = fetch_all(COUNT_JOBS_BY_STAGE, params, using)
     stages: dict[int, StageProgress] = {}
     for offset, total, task, state, count, first_id in rows:
         stage = stages.setdefault(offset, StageProgress(is_current=offset == 0, total=total))
