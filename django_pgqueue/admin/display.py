@@ -18,7 +18,7 @@ from django.contrib.admin.utils import quote, unquote
 from django.core.signals import request_finished
 from django.db.models import Case, DateTimeField, F, Model, TextChoices, When
 from django.http import Http404, HttpRequest, HttpResponse
-from django.urls import NoReverseMatch, URLPattern, reverse
+from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
 from django.utils.html import conditional_escape, format_html, format_html_join
 from django.utils.http import urlencode
@@ -340,18 +340,11 @@ def clear_current_request(**signal: Any) -> None:
 request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.admin.display")
 
 
-def add_request_tracking_and_id_check(
-    pattern: URLPattern, site: str, *, is_valid_pk: Callable[[str], bool]
-) -> URLPattern:
-    """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
-    if isinstance(pattern, URLPattern):
-        pattern.callback = _track_request_and_check_ids(pattern.callback, site, is_valid_pk)
-    return pattern
-
-
-def _track_request_and_check_ids(
+def with_request_tracking_and_id_check(
     view: Callable[..., HttpResponse], site: str, is_valid_pk: Callable[[str], bool]
 ) -> Callable[..., HttpResponse]:
+    """Wrap a URL pattern's view so that it stores the current request and returns 404 for invalid IDs."""
+
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         for name, value in kwargs.items():

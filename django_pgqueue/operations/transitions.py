@@ -505,12 +505,9 @@ def _explain_why_job_is_unchanged(
 
 
 @contextmanager
-def atomic_with_lock_timeout(using: str, timeout: timedelta | None) -> Iterator[None]:
-    """Run an atomic block with PostgreSQL's `lock_timeout` set. `None` keeps the current timeout."""
+def atomic_with_lock_timeout(using: str, timeout: timedelta) -> Iterator[None]:
+    """Run an atomic block with PostgreSQL's `lock_timeout` set."""
     with transaction.atomic(using=using):
-        if timeout is None:
-            yield
-            return
         setting = (
             f"SELECT current_setting('lock_timeout'), set_config('lock_timeout', %s, true) {OWN_STATEMENT}"
         )
