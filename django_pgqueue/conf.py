@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import django
-from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
@@ -372,7 +372,8 @@ def get_project_module_names() -> set[str]:
     These are the top-level packages of the settings module and ROOT_URLCONF, and each backend's TASK_MODULES.
     """
     module_paths = [getattr(settings, name, None) for name in ("SETTINGS_MODULE", "ROOT_URLCONF")]
-    module_paths.append(os.environ.get(ENVIRONMENT_VARIABLE))  # override_settings() hides SETTINGS_MODULE.
+    # override_settings() hides SETTINGS_MODULE.
+    module_paths.append(os.environ.get("DJANGO_SETTINGS_MODULE"))
     packages = {name.partition(".")[0] for name in module_paths if isinstance(name, str) and name}
     return packages | {*get_task_modules()}
 
@@ -384,7 +385,7 @@ def get_root_urlconf() -> object:
 
 def get_settings_module_name() -> str | None:
     """Return the name of the settings module, or None if the settings were configured without one."""
-    return getattr(settings, "SETTINGS_MODULE", None) or os.environ.get(ENVIRONMENT_VARIABLE)
+    return getattr(settings, "SETTINGS_MODULE", None) or os.environ.get("DJANGO_SETTINGS_MODULE")
 
 
 def get_task_modules() -> list[str]:

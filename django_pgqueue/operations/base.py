@@ -77,7 +77,7 @@ def build_job_unchanged_result(
     )
 
 
-# Messages are in English, because programs compare them. They are marked for the admin, which translates them.
+# Messages are in English, as the commands print them. They are marked for the admin, which translates them.
 JOB_NOT_FOUND = build_job_unchanged_result(gettext_noop("the job no longer exists"))
 # Another connection holds the row lock, for example in `context.fence()` or while running a transactional
 # task.

@@ -9,7 +9,7 @@ Celery's tracer calls a task's methods in this order:
 `FencedTask` opens the job's `complete()` transaction at the end of step 1, and commits it at the start of step 3. A
 worker that has lost the job therefore stops before it publishes anything or reaches the result backend.
 
-An `CeleryAttempt` belongs to the thread that runs its job.
+A `CeleryAttempt` belongs to the thread that runs its job.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from benchmarks.throughput import get_finish_rate, get_insert_rate
+from benchmarks.throughput import calculate_rate, get_finish_rate, get_insert_rate
 from django_pgqueue.models import Job
 
 pytestmark = pytest.mark.nightly
@@ -50,3 +50,7 @@ def test_lost_or_repeated_empty_job_is_an_error(changes: dict[str, object]) -> N
     Job.objects.create(**{"task": "benchmarks.tasks.noop", "state": "done", "attempts": 1, **changes})
     with pytest.raises(RuntimeError, match="Expected 3 jobs .* but 2 did"):
         get_finish_rate(connection.connection, "pgqueue", 3)
+
+
+def test_sample_excludes_the_warm_up() -> None:
+    assert calculate_rate([-100.0, *range(9)]) == (1, 8)
