@@ -24,6 +24,7 @@ from mysite.tasks import *
 def configure_celery(**settings):
     """Return a context manager that changes Celery's settings."""
     current_app.conf.get("broker_url")  # Until its first use, `conf` is a placeholder.
+    assert current_app.backend  # Celery caches the backend, which must not keep the temporary settings.
     return mock.patch.dict(
         current_app.conf.changes, {f"CELERY_{name.upper()}": settings[name] for name in settings}
     )
