@@ -103,7 +103,8 @@ def test_stall_is_reported_only_if_it_exceeds_the_configured_threshold(
     set_options(settings, HEALTH_THRESHOLDS={threshold: 3 * HOUR})
     assert problem_kinds() == []
     assert run_health()[0] == 0
-    status, line = run_health(f"--{threshold.replace('_', '-')}", "60")
+    set_options(settings, HEALTH_THRESHOLDS={threshold: HOUR / 60})
+    status, line = run_health()
     assert status == exit_status and text in line
 
 

@@ -122,7 +122,15 @@ def _run_explain(execute: Any, statement: str, params: Any, context: dict[str, A
 def _explain_once(work: Callable[[], Any], using: str, prepared: bool) -> Plan:
     def capture_plan(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
         if statement.lstrip().startswith(
-            ("SAVEPOINT", "RELEASE", "ROLLBACK", "LOCK TABLE", "SHOW", "SELECT set_config")
+            (
+                "SAVEPOINT",
+                "RELEASE",
+                "ROLLBACK",
+                "LOCK TABLE",
+                "SHOW",
+                "SELECT set_config",
+                "SELECT current_setting",
+            )
         ):
             return execute(statement, params, many, context)
         if prepared:

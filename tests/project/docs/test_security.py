@@ -30,6 +30,7 @@ from tests.support.harness import ProcessHarness
 from tests.support.tools import session
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text()
+EXPLAINED_JOB_ID = 10**9
 ROLES_SQL, GRANTS_SQL = re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
 ROLES = re.findall(r"CREATE ROLE shop_(\w+)", ROLES_SQL)
 (GRANT_CREATE_SQL,) = re.findall(r"^GRANT CREATE .*$", ROLES_SQL, re.MULTILINE)
@@ -224,6 +225,7 @@ OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "reader": [
         command("pgqueue", "health"),
         command("pgqueue", "status"),
+        command("pgqueue", "jobs", "explain", str(EXPLAINED_JOB_ID)),
         command("pgqueue", "schedules", "list"),
     ],
     "operator": [change_jobs, change_queues_and_limits, change_schedules, drain],
@@ -252,6 +254,13 @@ def test_documented_database_privileges_are_sufficient_and_necessary(
 ) -> None:
     grants = list(get_grants(role))
     assert grants
+    Job.objects.create(
+        pk=EXPLAINED_JOB_ID,
+        task="shop.tasks.none",
+        state="done",
+        has_dependents=True,
+        finished_at=timezone.now(),
+    )
     unnecessary = []
     with roles.logged_in(role):
         assert get_first_error(role) == ""
