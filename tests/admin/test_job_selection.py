@@ -326,12 +326,13 @@ def test_every_view_that_changes_a_job_requires_permission_to_view_jobs(
     assert Job.objects.get().state == "ready"
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("state", "finished"),
     [
-        pytest.param("blocked", 0, marks=pytest.mark.slow),
-        pytest.param("ready", 2_000_000, marks=pytest.mark.nightly),
+        ("blocked", 0),
+        ("ready", 2_000_000),
     ],
 )
 def test_one_customers_flood_is_cancelled_exactly(

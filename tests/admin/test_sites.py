@@ -118,7 +118,7 @@ def test_links_on_custom_admin_site_stay_within_that_site(
     assert SECOND_SITE_URL not in superuser_client.get("/admin/django_pgqueue/failure/").content.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_custom_admin_site_works_with_only_one_model_registered(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:

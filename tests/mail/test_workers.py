@@ -99,7 +99,7 @@ def test_no_page_search_or_command_reveals_a_reset_link(
     assert find(viewer, "send_email") == [job_id]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("pool", "kind"), [("threads", "attachment"), ("processes", "text")])
 def test_25_megabytes_are_delivered_after_a_retry_in_the_admin(
     harness: ProcessHarness,

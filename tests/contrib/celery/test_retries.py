@@ -78,6 +78,7 @@ def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: s
     assert sum(refused.values()) == 2 * CALLS and len(refused) == 11
 
 
+@pytest.mark.nightly
 def test_spans_name_the_errors_of_a_retry_and_a_failure(new_site: Callable[..., Site]) -> None:
     site = new_site("CELERY_IMPORTS = ['mysite.retrying', 'mysite.tracing']")
     site.start_worker("--interval=0.1")

@@ -26,7 +26,7 @@ def enqueue(harness: ProcessHarness, number: int, lock_count: int, queue: str) -
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> None:
     """Each job detects a violation by trying to take one of N advisory locks. One worker is killed midway."""

@@ -227,7 +227,7 @@ def test_another_child_sends_the_signals_of_a_crashed_child(site: Project) -> No
     assert failed["pid"] == read_notes(site, "worker_process_started")[1]["pid"]
 
 
-@pytest.mark.nightly_variants
+@pytest.mark.nightly
 @both_pools
 def test_batch_worker_sends_every_signal_although_the_receiver_is_slow(site: Project, pool: str) -> None:
     site.append("audit/tasks.py", RECEIVERS)

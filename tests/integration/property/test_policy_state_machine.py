@@ -19,7 +19,6 @@ from tests.integration.property.model import FINISHED, WAITING, Job, claimable
 from tests.integration.property.test_job_state_machine import (
     HOUR,
     NIGHTLY_EXAMPLES,
-    QUICK_EXAMPLES,
     STEPS,
     JobStateMachine,
     one_second_ago,
@@ -223,15 +222,8 @@ class PolicyStateMachine(JobStateMachine):
             job.becomes_due(later=later)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
-@pytest.mark.parametrize(
-    "examples",
-    [
-        pytest.param(QUICK_EXAMPLES, id="few"),
-        pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly),
-    ],
-)
 @pytest.mark.django_db(transaction=True)
-def test_random_operations_with_policies_match_reference_model(examples: int) -> None:
-    run(PolicyStateMachine, examples)
+def test_random_operations_with_policies_match_reference_model() -> None:
+    run(PolicyStateMachine, NIGHTLY_EXAMPLES)

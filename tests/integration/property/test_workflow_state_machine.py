@@ -30,7 +30,6 @@ from tests.integration.property.test_job_state_machine import (
     CLEAN,
     HOUR,
     NIGHTLY_EXAMPLES,
-    QUICK_EXAMPLES,
     STEPS,
     ConnectionThreads,
     build_outcome,
@@ -293,15 +292,8 @@ class WorkflowStateMachine(RuleBasedStateMachine):
                 return
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
-@pytest.mark.parametrize(
-    "examples",
-    [
-        pytest.param(QUICK_EXAMPLES // 2, id="few"),
-        pytest.param(NIGHTLY_EXAMPLES, id="many", marks=pytest.mark.nightly),
-    ],
-)
 @pytest.mark.django_db(transaction=True)
-def test_random_workflows_respect_dependencies_and_finish(examples: int) -> None:
-    run(WorkflowStateMachine, examples)
+def test_random_workflows_respect_dependencies_and_finish() -> None:
+    run(WorkflowStateMachine, NIGHTLY_EXAMPLES)

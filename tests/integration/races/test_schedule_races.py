@@ -22,7 +22,7 @@ ROUNDS = 1000
 def report() -> None: ...
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_concurrent_schedulers_enqueue_one_job_per_occurrence() -> None:
     """The first worker sets the next occurrence while the second may still be processing the previous one."""
     # Otherwise, setting the first run time would count as handling the schedule.

@@ -194,7 +194,7 @@ def test_rows_with_same_unique_key_become_one_job(source_model: Any, move_jobs: 
     assert (source_model.objects.count(), Job.objects.count()) == (0, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_moving_while_old_workers_run_neither_loses_nor_duplicates_jobs(
     source_model: Any, move_jobs: Any, tmp_path: Path
 ) -> None:

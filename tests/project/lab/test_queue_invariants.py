@@ -389,7 +389,7 @@ def test_every_invariant_has_a_test_case_that_violates_it():
     assert sorted({name for name, _ in VIOLATIONS}) == sorted(NAMES)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("without_constraints")
 @pytest.mark.parametrize(
     "number", range(len(VIOLATIONS)), ids=[f"{name}-{at}" for at, (name, _) in enumerate(VIOLATIONS)]
