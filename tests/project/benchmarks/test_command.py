@@ -22,11 +22,11 @@ from benchmarks.libraries import LIBRARIES
 from benchmarks.server import server_url
 
 bench = BenchmarkRun(server_url(), QUICK)
-assert measure_throughput(bench, "pgqueue", DEFAULTS) > 0
-assert measure_throughput(bench, "pgqueue", DEFAULTS, is_remote=True) > 0
+assert measure_throughput(bench, "pgqueue", DEFAULTS).rate > 0
+assert measure_throughput(bench, "pgqueue", DEFAULTS, is_remote=True).rate > 0
 assert len(measure_latencies(bench, {"pgqueue": DEFAULTS})["pgqueue"]) == QUICK.latency_samples
-assert measure_throughput(bench, "celery-pgqueue", DEFAULTS) > 0
-assert measure_throughput(bench, "celery-pgqueue", LIBRARIES["celery-pgqueue"].tunings[1]) > 0
+assert measure_throughput(bench, "celery-pgqueue", DEFAULTS).rate > 0
+assert measure_throughput(bench, "celery-pgqueue", LIBRARIES["celery-pgqueue"].tunings[1]).rate > 0
 """
 
 
