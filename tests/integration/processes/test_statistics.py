@@ -1,15 +1,39 @@
 """The statistics that workers record match the job table."""
 
 import time
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.harness import ProcessHarness
 
 
+@pytest.fixture
+def flush_log(harness: ProcessHarness) -> Iterator[None]:
+    """Record how many finished jobs each connection adds to the statistics, in the table `flush_log`."""
+    harness.sql("CREATE TABLE flush_log (application_name text, finished bigint)")
+    harness.sql(
+        """
+        CREATE FUNCTION log_flush() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO flush_log VALUES (
+                current_setting('application_name'), NEW.done + NEW.failed - COALESCE(OLD.done + OLD.failed, 0));
+            RETURN NULL;
+        END $$
+        """
+    )
+    harness.sql(
+        "CREATE TRIGGER log_flush AFTER INSERT OR UPDATE ON django_pgqueue_jobstats"
+        " FOR EACH ROW EXECUTE FUNCTION log_flush()"
+    )
+    yield
+    harness.sql("DROP FUNCTION log_flush CASCADE")
+    harness.sql("DROP TABLE flush_log")
+
+
 @pytest.mark.nightly
+@pytest.mark.usefixtures("flush_log")
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("total", [20_000, pytest.param(100_000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("total", [20_000, 100_000])
 def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
     harness: ProcessHarness, total: int
 ) -> None:
@@ -24,30 +48,38 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
     def count_active_jobs() -> int:
         return harness.count("django_pgqueue_job", "state IN ('ready', 'running')")
 
+    def count_finished(worker) -> int:
+        condition = "worker_ids[cardinality(worker_ids)] = %s AND finished_at IS NOT NULL"
+        return harness.count("django_pgqueue_job", condition, worker.id)
+
+    def count_flushed(worker) -> int:
+        query = "SELECT sum(finished) FROM flush_log WHERE strpos(application_name, %s) > 0"
+        return harness.sql(query, worker.id)[0]["sum"] or 0
+
+    def wait_for_flush(worker) -> None:
+        finished = count_finished(worker)
+        harness.wait(lambda: count_flushed(worker) >= finished, f"{worker.id} has counted {finished} jobs")
+
     while (remaining := count_active_jobs()) > 0:
         for worker in workers:
             harness.terminate(worker, "maintenance")
         if remaining < total / 2 and killed in workers:
+            wait_for_flush(killed)
             killed.kill()
             workers.remove(killed)
         time.sleep(0.3)
     for worker in workers:
+        wait_for_flush(worker)
         worker.stop()
         assert worker.wait() == 0
+        assert count_flushed(worker) == count_finished(worker)
 
     (totals,) = harness.sql(
         "SELECT sum(done) AS done, sum(failed) AS failed, sum(claimed) AS claimed FROM django_pgqueue_jobstats"
     )
-    unflushed = harness.count(
-        "django_pgqueue_job",
-        "worker_ids[cardinality(worker_ids)] = %s AND finished_at > now() - interval '1 s'"
-        " - (SELECT now() - flushed_at FROM django_pgqueue_statsflush WHERE worker = %s)",
-        killed.id,
-        killed.id,
-    )
     assert harness.states() == {"done": total - failing, "failed": failing}
     missing = total - totals["done"] - totals["failed"]
-    assert 0 <= missing <= unflushed
+    assert 0 <= missing == count_finished(killed) - count_flushed(killed)
     assert totals["failed"] <= failing
     assert totals["claimed"] >= totals["done"] + totals["failed"]
 
