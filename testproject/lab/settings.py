@@ -7,10 +7,16 @@ from __future__ import annotations
 
 import json
 import os
+import threading
+import time
 from datetime import timedelta
 from typing import Any
 
 from django_pgqueue.retry import Backoff
+
+if "FAKETIME" in os.environ:
+    # In the `clocks` scenario, libfaketime makes every time.sleep() fail with EINVAL. Waiting on a lock still works.
+    time.sleep = threading.Event().wait  # type: ignore[assignment]
 
 # {"database": a DATABASES entry, "options": {"lease": seconds, "listen": bool, "fencing": str}}
 LAB_CONFIG: dict[str, Any] = json.loads(os.environ.get("PGQUEUE_LAB", "{}"))
