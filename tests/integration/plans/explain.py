@@ -75,21 +75,26 @@ def explain(work: Callable[[], Any], *, using: str, prepared: bool = False) -> P
 
 
 def explain_all(work: Callable[[], Any], *, using: str, prepared: bool = False) -> list[tuple[str, Plan]]:
-    """Run `work` in a transaction that is rolled back, and return the queue's statements with their plans."""
+    """Run `work` in a transaction that is rolled back, and return the queue's statements with their plans.
+
+    Each plan is the cheaper of two runs, because a connection's first run also reads the catalog.
+    """
     plans = []
+
+    def explain_and_roll_back(execute: Any, statement: str, params: Any, context: dict[str, Any]) -> Plan:
+        execute("SAVEPOINT explaining", None, False, context)
+        if prepared and params:
+            statement, params = _prepare_statement(execute, statement, params, context), None
+        else:
+            execute(f"SET LOCAL enable_seqscan = {not prepared}", None, False, context)
+        plan = _run_explain(execute, statement, params, context)
+        execute("ROLLBACK TO SAVEPOINT explaining", None, False, context)
+        return plan
 
     def capture_plan(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
         if "django_pgqueue_" in statement and not statement.lstrip().startswith(("LOCK TABLE", "COPY")):
-            execute("SAVEPOINT explaining", None, False, context)
-            if prepared and params:
-                plan = _run_explain(
-                    execute, _prepare_statement(execute, statement, params, context), None, context
-                )
-            else:
-                execute(f"SET LOCAL enable_seqscan = {not prepared}", None, False, context)
-                plan = _run_explain(execute, statement, params, context)
-            execute("ROLLBACK TO SAVEPOINT explaining", None, False, context)
-            plans.append((statement, plan))
+            runs = [explain_and_roll_back(execute, statement, params, context) for _ in range(2)]
+            plans.append((statement, min(runs, key=lambda plan: plan.buffers)))
         return execute(statement, params, many, context)
 
     with transaction.atomic(using=using), connections[using].execute_wrapper(capture_plan):

@@ -70,6 +70,7 @@ def pruned_table(request, django_db_setup, django_db_blocker):
     """Prune all but a few jobs behind an old snapshot, and analyze the table."""
     with django_db_blocker.unblock():
         params = {**connection.get_connection_params(), "cursor_factory": None}
+        connection.close()  # The result must not depend on what earlier tests left in the catalog cache.
     with psycopg.connect(**params, autocommit=True) as session, psycopg.connect(**params) as dump:
         for table in TABLES:
             session.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
