@@ -46,7 +46,6 @@ TEST_REQUIREMENTS = [
 SHARDS = 6
 # About 275 tests of Celery 5.7 pass on its own worker. Far fewer would mean that the setup is broken.
 MIN_PASSED = 250
-MAX_REPEATED_ALONE = 5
 
 Outcomes = dict[str, str]  # By test ID. The plugin lists the values.
 
@@ -65,11 +64,6 @@ def main(selection: Sequence[str]) -> None:
         ):
             expected |= on_celery
             actual |= on_transport
-        # Some tests allow two seconds for fifty tasks, which the other shards' load can prevent.
-        failed = [test for test, outcome in actual.items() if outcome == "failed"]
-        if len(failed) <= MAX_REPEATED_ALONE:
-            repeated = run_on_transport(folder, server, failed, "alone")
-            actual |= dict.fromkeys(get_passed_tests(repeated), "flaky")
     passed = get_passed_tests(expected)
     sys.stdout.write(f"Celery {version('celery')} with Redis: {describe_counts(expected)}\n")
     sys.stdout.write(f"The {len(passed)} passing tests on the transport: {describe_counts(actual)}\n")

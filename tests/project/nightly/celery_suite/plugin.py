@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import django
@@ -43,6 +44,24 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
 def _start_no_embedded_worker() -> Iterator[None]:
     with patch("celery.contrib.testing.worker.start_worker", return_value=nullcontext()):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _wait_for_each_errback(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait for counters that a test checks without a timeout. The test still requires their exact values.
+
+    One test allows a second between the first and the last of 42 errbacks, which is too short on a busy machine.
+    """
+    module = request.module
+    if (check_count := getattr(module, "await_redis_count", None)) is None:
+        return
+
+    def wait_and_check_count(*args: Any, **kwargs: Any) -> None:
+        if kwargs.get("timeout") == 0:
+            kwargs["timeout"] = module.TIMEOUT
+        check_count(*args, **kwargs)
+
+    monkeypatch.setattr(module, "await_redis_count", wait_and_check_count)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
