@@ -74,6 +74,20 @@ def test_failures_are_grouped_by_task_and_exception(superuser_client: Client, ou
     assert {failure.task for failure in listed.result_list} == {SEND_TASK}
 
 
+def test_groups_are_shown_if_their_failures_are_pruned_during_the_request(
+    superuser_client: Client, outage: list[Job], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fetch_groups = failures.fetch_failure_groups
+
+    def fetch_and_prune(*args: Any, **kwargs: Any) -> Any:
+        groups = fetch_groups(*args, **kwargs)
+        Failure.objects.all().delete()
+        return groups
+
+    monkeypatch.setattr(failures, "fetch_failure_groups", fetch_and_prune)
+    assert [row.group.count for row in superuser_client.get(GROUPS).context["rows"]] == [7, 1, 1]
+
+
 def test_retrying_failure_group_retries_jobs_with_same_task_and_exception(
     superuser_client: Client, outage: list[Job]
 ) -> None:
