@@ -28,9 +28,9 @@ LOOKUP_KEY_RE = re.compile(
     r"_(?:primary|foreign|unique|idempotency|cache|sort|partition|group|object)_keys?(?=_)"
 )
 WORD_BOUNDARY_RE = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|[\W_]+")
-# Matches the credentials in a URL, and captures the user name if a real password follows. Otherwise the user name may
-# be a token. Anchoring at `://` keeps the search linear on long strings.
-URL_CREDENTIALS_RE = re.compile(r'(?<=://)(?:([^\s/:@]*:)(?!x-oauth-basic@)[^\s/]+|[^\s/?#"<>]+)@')
+# Matches the credentials in a URL, including the user name, which may be an API key. Anchoring at `://` keeps the
+# search linear on long strings.
+URL_CREDENTIALS_RE = re.compile(r'(?<=://)(?:[^\s/:@]*:[^\s/]+|[^\s/?#"<>]+)@')
 # Matches the start of a parameter in a URL's query or fragment, or in a percent-encoded URL inside another one. A name
 # cannot contain a separator, which keeps the search linear.
 URL_PARAMETER_RE = re.compile(
@@ -61,7 +61,7 @@ def redact_secrets(value: Any) -> Any:
     if isinstance(value, list):
         return [redact_secrets(item) for item in value]
     if isinstance(value, str) and ("://" in value or "?" in value or "#" in value):
-        return _redact_url_parameters(URL_CREDENTIALS_RE.sub(rf"\1{REDACTED}@", value))
+        return _redact_url_parameters(URL_CREDENTIALS_RE.sub(f"{REDACTED}@", value))
     return value
 
 

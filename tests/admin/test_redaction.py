@@ -32,7 +32,9 @@ def test_names_resembling_secrets_are_not_redacted() -> None:
     assert [name for name in NON_SECRET_NAMES.split() if is_secret(name)] == []
 
 
-@pytest.mark.parametrize("credentials", ["TOKEN", "TOKEN:", "TOKEN:x-oauth-basic", "ada@example.com:hunter2"])
+@pytest.mark.parametrize(
+    "credentials", ["TOKEN", "TOKEN:", "TOKEN:X", "TOKEN:x-oauth-basic", "ada@example.com:hunter2"]
+)
 def test_token_in_place_of_a_user_name_is_redacted(credentials: str) -> None:
     assert redact_secrets(f"https://{credentials}@host:80/a@b") == f"https://{REDACTED}@host:80/a@b"
 
@@ -49,7 +51,7 @@ def test_passwords_in_urls_are_redacted() -> None:
         ["see postgres://shop:hunter2@db/shop and redis://:p@ss@cache:6379/0", "https://a:80/b@c"]
     )
     assert redacted == [
-        f"see postgres://shop:{REDACTED}@db/shop and redis://:{REDACTED}@cache:6379/0",
+        f"see postgres://{REDACTED}@db/shop and redis://{REDACTED}@cache:6379/0",
         "https://a:80/b@c",
     ]
 
