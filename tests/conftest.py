@@ -32,19 +32,19 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Return how many processes `-n auto` starts: tests mostly wait, so one more than there are cores."""
-    return (os.cpu_count() or 1) + 1
+    """Return how many processes `-n auto` starts: tests mostly wait, so two for each core."""
+    return (os.cpu_count() or 1) * 2
 
 
 @pytest.hookimpl(tryfirst=True)  # `-m` and `-k` must see the markers that this hook adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect nightly and release tests unless `-m` names their marker or is empty.
+    """Deselect browser, nightly and release tests unless `-m` names their marker or is empty.
 
     A nightly parameter of a slow test has both markers, and `-m slow` must not select it.
     """
     mark_nightly_variants(items)
     expression = config.getoption("markexpr")
-    for marker in ("nightly", "release"):
+    for marker in ("browser", "nightly", "release"):
         if expression and marker not in expression:
             config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]
@@ -61,10 +61,16 @@ def mark_nightly_variants(items: list[pytest.Item]) -> None:
             seen_functions.add(function)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from repeatedly scanning the imported modules and collected tests."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -22,7 +22,11 @@ INJECT_SCRIPT_JS = """() => {
 }"""
 
 
-@pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
+@pytest.mark.parametrize(
+    "model",
+    [model if model is Job else pytest.param(model, marks=pytest.mark.nightly) for model in MODELS],
+    ids=lambda model: model.__name__,
+)
 def test_model_pages_pass_accessibility_and_csp_checks(
     model: type[Model], sample_incident: Incident, checker: PageChecker, superuser_client: Client
 ) -> None:
@@ -34,6 +38,7 @@ def test_model_pages_pass_accessibility_and_csp_checks(
     assert not checker.problems, "\n".join(checker.problems)
 
 
+@pytest.mark.nightly
 def test_confirmation_pages_pass_accessibility_and_csp_checks(
     sample_incident: Incident, checker: PageChecker, superuser_client: Client
 ) -> None:

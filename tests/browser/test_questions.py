@@ -14,6 +14,7 @@ from .checker import DESKTOP, PHONE, PageChecker
 
 pytestmark = [
     pytest.mark.browser,
+    pytest.mark.nightly_variants,
     pytest.mark.parametrize("size", [DESKTOP, PHONE], ids=["desktop", "phone"]),
 ]
 

@@ -22,7 +22,7 @@ from .pages import MODELS
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.nightly_variants]
 GUIDE = Path(__file__).parents[2] / "docs/howto/admin-themes.md"
 
 
