@@ -61,6 +61,7 @@ def test_retry_action_changes_only_finished_jobs(
     assert (running.generation, running.lease_until) == (3, jobs_by_state["running"].lease_until)
 
 
+@pytest.mark.slow
 def test_cancel_reports_result_for_each_state(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
@@ -223,6 +224,7 @@ def lock_job(transactional_db: None) -> Iterator[Callable[[Job], None]]:
         yield lock
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_action_skips_locked_row_after_timeout(
     superuser_client: Client, make_job: MakeJob, lock_job: Callable[[Job], None], run_action: RunAction

@@ -215,6 +215,7 @@ def test_true_numbers_are_shown_among_a_million_jobs(
         assert [phrase for phrase in expected if f" {phrase} " not in text] == [], path
 
 
+@pytest.mark.slow
 def test_groups_count_the_same_failures_as_the_list_that_links_to_them(superuser_client: Client) -> None:
     job = Job.objects.create(task="mail")
     Failure.objects.bulk_create(

@@ -107,6 +107,7 @@ def test_download_is_served_as_json_attachment(superuser_client: Client, xss_job
     assert file["X-Content-Type-Options"] == "nosniff"
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("language", ["de", "ar", "fr"])
 def test_ids_in_urls_are_not_localized(

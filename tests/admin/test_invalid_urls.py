@@ -48,6 +48,7 @@ def test_invalid_query_parameters_do_not_crash_changelist(model: Any, superuser_
             assert not response.has_header("Location") or response["Location"].endswith("?e=1")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [Job, Queue, Schedule])
 def test_invalid_selection_does_not_crash_action(model: Any, superuser_client: Client) -> None:

@@ -61,6 +61,7 @@ def select_all(client: Client, query: str, action: str = "cancel_jobs", **data: 
     return client.post(JOBS + query, fields, follow=True)
 
 
+@pytest.mark.slow
 def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -> None:
     values = [4, "4", 42, 4.5, 1, True, None, "Ada L", "ada", "a=b", UUID(int=10), Decimal("19.90"), [4]]
     values += [date(2031, 5, 4), "", "Zoë", "https://a/?b=c"]
@@ -127,6 +128,7 @@ def _get_schedule_arguments(schedule: Schedule) -> str:
     return str(schedule_admin.redacted_arguments(schedule))
 
 
+@pytest.mark.slow
 def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: MakeJob) -> None:
     url = "https://a/?token=hunter2"
     headers = {"token": "hunter2", "external_id": url}
@@ -229,6 +231,7 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
     assert "whole period" in get_page_text(superuser_client.post(url))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "limit"),
     [

@@ -23,6 +23,7 @@ BASE = "/admin/django_pgqueue/"
 MakeJob = Callable[..., Job]
 
 
+@pytest.mark.slow
 def test_queue_has_the_same_state_everywhere(superuser_client: Client) -> None:
     incident.create_incident()
     out = StringIO()
@@ -78,6 +79,7 @@ def test_stalled_limit_is_stalled_on_every_page(superuser_client: Client, make_j
     assert "k reached" in get_page_text(superuser_client.get(f"{BASE}limitstate/"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["queue", "limitstate", "worker"])
 def test_page_links_to_its_jobs_if_the_user_may_view_them(
     model: str, make_job: MakeJob, make_staff_client: Callable[..., Client]

@@ -71,6 +71,7 @@ def test_failing_task_stands_out_among_busier_healthy_tasks(superuser_client: Cl
     assert get_command_output("tasks").endswith(f"Failing: 42% of attempts: {SLOW}")
 
 
+@pytest.mark.slow
 def test_every_column_sorts_in_both_directions(superuser_client: Client) -> None:
     record_slow_deploy()
     assert list(COLUMNS) == list(SORT_KEYS)

@@ -166,7 +166,11 @@ def test_traceback_is_stored_and_the_projects_formatter_still_formats_it() -> No
     assert output.getvalue() == "caught\nno traceback\n"
 
 
-@pytest.mark.parametrize("text", ["", "\n" * 500, "\U0001f600" * 3_900, "x" * 1_000_000], ids=len)
+@pytest.mark.parametrize(
+    "text",
+    ["", "\n" * 500, "\U0001f600" * 3_900, pytest.param("x" * 1_000_000, marks=pytest.mark.nightly)],
+    ids=len,
+)
 def test_only_the_last_lines_are_stored(text: str) -> None:
     log = run_and_get_log(lambda: [shop.warning("%s%s.", text, number) for number in range(300)])
     assert log.startswith(LINES_LEFT_OUT) and log.endswith("299.")

@@ -65,6 +65,7 @@ def test_password_reset_survives_an_outage_and_a_temporary_error(
     assert link not in harness.logs()
 
 
+@pytest.mark.slow
 def test_no_page_search_or_command_reveals_a_reset_link(
     db: None, server: MailServer, make_staff_client: Any, superuser_client: Client, caplog: Any
 ) -> None:

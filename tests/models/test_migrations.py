@@ -342,6 +342,7 @@ def test_imports_and_system_checks_run_no_database_queries(project: Project) -> 
     assert project.run(code, before=NO_QUERY) == "True"
 
 
+@pytest.mark.slow
 def test_commands_work_on_a_fresh_database_with_tasks_imported(project: Project) -> None:
     project.add("own_tasks.py", OWN_TASKS)
     code = (
@@ -397,6 +398,7 @@ SQLITE_DEFAULT_SETTINGS = {
 }
 
 
+@pytest.mark.slow
 def test_migrations_run_no_sql_on_sqlite(monkeypatch, tmp_path: Path, django_db_blocker) -> None:
     """Migrations must check the vendor, using `PostgresSQL` for SQL and `required_db_vendor` for models."""
     lite = {

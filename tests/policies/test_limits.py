@@ -238,6 +238,7 @@ def test_rate_limit_allows_initial_burst_then_a_steady_rate():
     assert len(run_unblock("key").jobs) == 3  # Tokens never exceed the burst size.
 
 
+@pytest.mark.slow
 def test_rate_limit_does_not_drift_over_an_hour():
     create_blocked_jobs(1, rate=100 / 60, burst=100)
     with connection.cursor() as cursor:

@@ -33,6 +33,7 @@ def get_order_numbers(using="default"):
     return set(Order.objects.using(using).values_list("number", flat=True))
 
 
+@pytest.mark.slow
 @both_blocks
 def test_job_that_locks_its_own_row_does_not_block_the_heartbeat(block):
     """The fence is held for two lease durations, during which another job's lease is still renewed."""

@@ -123,6 +123,7 @@ def test_job_that_kills_worker_fails_after_last_attempt(harness: ProcessHarness,
     assert len(harness.notes("job_failed", job)) == 1
 
 
+@pytest.mark.slow
 def test_job_of_killed_worker_keeps_its_unique_key_until_done(harness: ProcessHarness) -> None:
     unique = tasks.hold_first.using(unique_key="one")
     job = int(unique.enqueue("never").id)

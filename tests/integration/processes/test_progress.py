@@ -11,6 +11,7 @@ from tests.support.harness import ProcessHarness
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("task", "pool"),
     [("report", "threads"), ("areport", "threads"), ("report", "processes"), ("areport", "processes")],

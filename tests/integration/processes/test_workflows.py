@@ -34,6 +34,7 @@ def test_workflow_step_following_parallel_jobs_runs_once_with_two_workers(harnes
     assert all(entry["results"] == [0, 1, 2] for entry in collected)
 
 
+@pytest.mark.slow
 def test_workflow_continues_after_worker_of_group_member_is_killed(harness: ProcessHarness) -> None:
     killed = harness.worker(wait=False)
     harness.enqueue(f"{WORKFLOW_TASKS}.enqueue_hanging")

@@ -209,6 +209,7 @@ def test_event_loop_callback_does_not_inherit_context_vars_of_caller() -> None:
 # A job that blocks the loop.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
 def test_waiting_jobs_run_on_the_same_loop_after_blocking_job_is_interrupted(
     make_harness: MakeHarness, interruption: str
@@ -277,6 +278,7 @@ def test_worker_exits_if_loop_stays_blocked_after_a_timeout(harness: ProcessHarn
     assert (harness.brief(unstarted)[1:], harness.failures(unstarted)) == ((1, 0), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
 def test_responsive_loop_is_kept_after_job_is_interrupted(
     make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch, interruption: str

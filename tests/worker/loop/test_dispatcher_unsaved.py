@@ -146,6 +146,7 @@ def test_batch_worker_exits_although_a_step_keeps_failing(trigger_harness: Proce
     assert trigger_harness.states().get("done", 0) == (0 if step == "claim" else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["limit", "workflow", "cancel dependents"])
 def test_outcome_is_saved_if_the_job_that_waits_for_it_cannot_be_updated(
     trigger_harness: ProcessHarness, step: str

@@ -30,6 +30,7 @@ def suspend_child_mid_message(harness: ProcessHarness, worker: Worker, job: int)
     return child
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["resumed", *(end for end in ("killed", "time-out"))])
 def test_child_suspended_mid_message_does_not_block_other_jobs(harness: ProcessHarness, end: str) -> None:
