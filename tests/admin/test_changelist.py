@@ -32,7 +32,6 @@ def create_rows(count: int, make_job: MakeJob) -> None:
     Worker.objects.bulk_create(Worker(id=f"w{job}", host="h", pid=1, concurrency=1) for job in jobs)
 
 
-@pytest.mark.nightly_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LISTS)
 def test_changelist_query_count_is_constant(name: str, superuser_client: Client, make_job: MakeJob) -> None:
@@ -43,7 +42,6 @@ def test_changelist_query_count_is_constant(name: str, superuser_client: Client,
     assert len(few) == len(many) <= (19 if name == "job" else 8)
 
 
-@pytest.mark.nightly_variants
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "url",

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.nightly_variants]
 GUIDE = Path(__file__).parents[2] / "docs/howto/admin-themes.md"
 
 
-@pytest.fixture(params=["django", "jazzmin", "unfold"])
+@pytest.fixture(params=["unfold", "jazzmin", "django"])
 def theme(request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Install an admin theme, and configure it with the code from the guide."""
     default_site = admin.site

@@ -97,7 +97,6 @@ def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: Proc
     assert LEAK_MESSAGE not in worker.output and worker.returncode is None
 
 
-@pytest.mark.nightly_variants
 @pytest.mark.compat
 @pytest.mark.parametrize(("pool", "grace"), [("threads", 60), ("threads", 0), ("processes", 60)])
 def test_timeout_interrupts_job_only_between_logging_calls(
