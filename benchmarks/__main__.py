@@ -46,8 +46,10 @@ def main() -> None:
     for name in options.only or BENCHMARKS:
         print(f"Running {name}", flush=True)
         start = time.monotonic()
-        BENCHMARKS[name](bench)
-        bench.results.save(options.output)
+        try:
+            BENCHMARKS[name](bench)
+        finally:
+            bench.results.save(options.output)
         print(f"Finished {name} in {time.monotonic() - start:.0f} s", flush=True)
     if options.publish:
         bench.results.save(PUBLISHED_RESULTS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -94,13 +95,15 @@ def measure_throughput(
     task_name: str = "insert_note",
 ) -> Sample:
     """Return how many ORM jobs a library runs per second."""
+    # By default, PgQueuer claims the whole backlog. Stopping it early would time claims whose jobs never count.
+    must_drain = library == "pgqueuer" and tuning == DEFAULTS
     return measure_orm_jobs(
         bench.create_project(library, is_tuned=tuning != DEFAULTS, is_remote=is_remote),
         round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction * scale),
         task_name=task_name,
         options=tuning.options,
         workers=tuning.workers,
-        seconds=bench.sizes.min_sample_seconds,
+        seconds=math.inf if must_drain else bench.sizes.min_sample_seconds,
     )
 
 

@@ -112,10 +112,12 @@ class Project:
                 url = stack.enter_context(delay_database(self.url, REMOTE_DELAY_SECONDS))
                 redis_socket = stack.enter_context(delay_server(str(REDIS_SOCKET), REMOTE_DELAY_SECONDS))
                 environment |= {"PGQUEUE_DATABASE_URL": url, "BENCHMARK_REDIS_SOCKET": str(redis_socket)}
-            workers = [
-                stack.enter_context(Process(self.library, command, log=self._log, env=environment, cwd=ROOT))
-                for _ in range(count)
-            ]
+            workers = []
+            for number in range(count):
+                env = {**environment, "PGAPPNAME": f"worker {number}"}  # Identifies the worker's sessions.
+                workers.append(
+                    stack.enter_context(Process(self.library, command, log=self._log, env=env, cwd=ROOT))
+                )
             try:
                 yield workers
             finally:

@@ -18,8 +18,9 @@ from .server import connect
 SETTLE_SECONDS = 0.4
 MIN_JOBS = 100
 WARM_UP_FRACTION = 0.1
-COUNT_BLOCKED = """
-    SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'
+COUNT_BLOCKED_WORKERS = """
+    SELECT count(DISTINCT application_name) FROM pg_stat_activity
+    WHERE datname = current_database() AND wait_event = 'relation'
 """
 # For each library that runs empty jobs: whether any are unfinished, and when those that ran once finished.
 EMPTY_JOB_QUERIES = {
@@ -63,7 +64,7 @@ def measure_orm_jobs(
         # Block the first jobs until all workers have started.
         gate.execute("BEGIN; LOCK TABLE benchmarks_note IN EXCLUSIVE MODE")
         with project.run_workers(project.get_worker_arguments(options), workers) as processes:
-            wait_for(lambda: fetch_value(connection, COUNT_BLOCKED) >= workers, processes)
+            wait_for(lambda: fetch_value(connection, COUNT_BLOCKED_WORKERS) >= workers, processes)
             time.sleep(SETTLE_SECONDS)
             gate.execute("COMMIT")
             deadline = time.monotonic() + seconds / (1 - WARM_UP_FRACTION)
