@@ -18,8 +18,9 @@ from .server import connect
 SETTLE_SECONDS = 0.4
 MIN_JOBS = 100
 WARM_UP_FRACTION = 0.1
+# Sessions are named "worker NUMBER", or "pgqueue WORKER_ID job SLOT".
 COUNT_BLOCKED_WORKERS = """
-    SELECT count(DISTINCT application_name) FROM pg_stat_activity
+    SELECT count(DISTINCT split_part(application_name, ' ', 2)) FROM pg_stat_activity
     WHERE datname = current_database() AND wait_event = 'relation'
 """
 # For each library that runs empty jobs: whether any are unfinished, and when those that ran once finished.
