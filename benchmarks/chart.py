@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from .libraries import LIBRARIES
 from .results import Results, format_number
 
 TITLE = "Jobs per second that insert one row with the ORM"
@@ -29,7 +30,7 @@ def render_chart(results: Results) -> str:
     """Return an SVG document with two bars for each library, ordered by the tuned rate."""
     rates = {
         library.title: {label: results.median(f"orm/{name}/{label}") for label in ("defaults", "tuned")}
-        for name, library in results.get_libraries().items()
+        for name, library in LIBRARIES.items()
     }
     scale = MAX_BAR_WIDTH / max(max(bars.values()) for bars in rates.values())
     height = TOP + ROW_HEIGHT * len(rates)

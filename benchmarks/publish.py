@@ -13,6 +13,7 @@ from statistics import median, quantiles
 from .chart import render_chart
 from .comparison import CELERY_TASKS
 from .fleet import JOBS_PER_SECOND
+from .libraries import LIBRARIES
 from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
 from .overhead import PGQUEUER_OPTIONS
@@ -62,15 +63,12 @@ def format_range(values: Sequence[float]) -> str:
 def render_rounds(results: Results) -> str:
     rounds = len(results.samples["orm/pgqueue/tuned"])
     spread = "range" if rounds < MIN_SAMPLES_FOR_QUARTILES else "quartiles"
-    text = (
+    return (
         f"The figures on this page come from one run. Throughput is the median of {rounds} rounds, "
-        f"with the {spread} in parentheses."
+        f"with the {spread} in parentheses. "
+        f"The shortest sample lasted {min(results.samples['sample length']):.1f} seconds. "
+        f"A commit waited {format_range(results.samples['flush'])} ms for the disk."
     )
-    if lengths := results.samples.get("sample length"):
-        text += f" The shortest sample lasted {min(lengths):.1f} seconds."
-    if "flush" in results.samples:
-        text += f" A commit waited {format_range(results.samples['flush'])} ms for the disk."
-    return text
 
 
 def render_summary(results: Results) -> str:
@@ -80,7 +78,7 @@ def render_summary(results: Results) -> str:
             *(format_median(results, f"orm/{name}/{label}") for label in LABELS),
             *(format_median(results, f"latency/{name}/{label}/p50") for label in LABELS),
         )
-        for name, library in results.get_libraries().items()
+        for name, library in LIBRARIES.items()
     ]
     warning = results.facts.get("warning", "")
     header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
@@ -99,30 +97,26 @@ def render_comparison(results: Results) -> str:
             format_range(results.samples[f"orm/{name}/{label}"]),
             format_median(results, f"latency/{name}/{label}/p95"),
         )
-        for name, library in results.get_libraries().items()
+        for name, library in LIBRARIES.items()
         for label in LABELS
     ]
     return render_table(("Queue", "Workers and options", "ORM jobs/s", "Pick-up, p95"), rows)
 
 
 def render_remote(results: Results) -> str:
-    if "orm/pgqueue/remote" not in results.samples:
-        return "The published run did not include this case."
     rows = [
         (
             library.title,
             results.facts[f"{name} remote tuning"],
             format_range(results.samples[f"orm/{name}/remote"]),
         )
-        for name, library in results.get_libraries().items()
+        for name, library in LIBRARIES.items()
     ]
     title = f"ORM jobs/s with {REMOTE_DELAY_SECONDS * 1000:g} ms added"
     return render_table(("Queue", "Workers and options", title), rows)
 
 
 def render_celery(results: Results) -> str:
-    if not any(name.startswith("celery/") for name in results.samples):
-        return "The published run did not include this case."
     rows = []
     for option in CELERY_TASKS:
         queue, redis = f"celery/celery-pgqueue/{option}", f"celery/celery/{option}"
@@ -141,14 +135,13 @@ def render_overhead(results: Results) -> str:
             format_range(results.ratios(f"overhead/{name}", f"overhead/{baseline}")),
         )
         for title, name, baseline_title, baseline in OVERHEAD_ROWS
-        if f"overhead/{name}" in results.samples
     ]
     return render_table(("Workload", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
 def render_memory(results: Results) -> str:
     if "memory/celery/pss" not in results.samples:
-        return "The published run did not include this case."
+        return "Memory is measured only on Linux."
     columns = {"pss": "Total PSS (MB)", "start": "CPU to start (s)", "replace": "CPU to replace a child (s)"}
     rows = [
         (title, *(format_range(results.samples[f"memory/{name}/{column}"]) for column in columns))

@@ -7,8 +7,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
 
-from .libraries import LIBRARIES, Library
-
 
 @dataclass(slots=True)
 class Results:
@@ -23,10 +21,6 @@ class Results:
         self.samples.setdefault(name, []).append(float(f"{value:.5g}"))
         self.units[name] = unit
         print(f"  {name:60} {format_number(value)} {unit}", flush=True)
-
-    def get_libraries(self) -> dict[str, Library]:
-        """Return the libraries that were measured. A library may have been added since the run."""
-        return {name: library for name, library in LIBRARIES.items() if f"orm/{name}/tuned" in self.samples}
 
     def median(self, name: str) -> float:
         """Return the median of a measurement's samples."""
