@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import median, quantiles
+
+from django_pgqueue.constants import State
 
 from .chart import render_chart
 from .comparison import CELERY_TASKS
 from .fleet import JOBS_PER_SECOND
 from .libraries import LIBRARIES
 from .memory import WORKERS
+from .monitoring import WAITING_PERCENT
 from .network import REMOTE_DELAY_SECONDS
 from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
@@ -225,6 +229,22 @@ def render_fleet_cases(results: Results) -> str:
     )
 
 
+def render_monitoring(results: Results) -> str:
+    columns = {
+        "Dashboard": ["dashboard"],
+        "Slowest state's list": [f"{state} jobs" for state in State.values],
+        "Health check": ["health"],
+        "Scrape": ["scrape"],
+        "Autoscaler": ["autoscaler"],
+    }
+    rows = []
+    for table, condition in product(WAITING_PERCENT, ("vacuumed", "not vacuumed")):
+        prefix = f"monitoring/{table}, {condition}"
+        times = [max(results.median(f"{prefix}/{name}") for name in names) for names in columns.values()]
+        rows.append((f"`{table}`, {condition}", *map(format_number, times)))
+    return render_table(("Table", *columns), rows)
+
+
 def render_server(results: Results) -> str:
     return f"PostgreSQL ran with {results.facts['server']}."
 
@@ -241,6 +261,7 @@ SECTIONS = {
     "pruning": render_pruning,
     "fleet": render_fleet,
     "fleet-cases": render_fleet_cases,
+    "monitoring": render_monitoring,
     "server": render_server,
 }
 
