@@ -53,8 +53,8 @@ LIBRARIES = {
         worker="-m celery --app benchmarks.adapters.celery worker",
         tunings=(
             Tuning(1, "--concurrency 4 --prefetch-multiplier 64"),
-            Tuning(2, "--pool solo --prefetch-multiplier 64"),
             Tuning(4, "--pool solo --prefetch-multiplier 64"),
+            Tuning(8, "--pool solo --prefetch-multiplier 64"),
         ),
     ),
     "celery-pgqueue": Library(
