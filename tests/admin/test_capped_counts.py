@@ -81,6 +81,7 @@ def test_each_queue_has_its_own_cap(columns: dict[str, Any], names: tuple[str, .
     assert {(getattr(large, name), getattr(small, name)) for name in names} == {(5, 4)}
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("cap_counts_at_four")
 def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_client: Client) -> None:
@@ -102,6 +103,7 @@ def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_clien
     assert b'pgqueue_jobs{queue="large",state="blocked"} 5.0' in metrics
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("time_out_counts")
 @pytest.mark.parametrize(
     ("path", "expected"),

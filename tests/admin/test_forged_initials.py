@@ -27,6 +27,7 @@ def forge_unchanged(**fields: str) -> dict[str, str]:
     return fields | {f"initial-{name}": value for name, value in fields.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("button", ["_save", "_saveasnew"])
 @pytest.mark.parametrize(
     ("task_path", "message"),

@@ -199,6 +199,7 @@ def test_restored_step_names_its_other_failed_prerequisite(superuser_client: Cli
     assert f"first retry job {second.pk}" in get_page_text(superuser_client.get(get_job_url(last)))
 
 
+@pytest.mark.slow
 def test_steps_of_many_workflows_are_refused_in_one_message(
     superuser_client: Client, run_action: Any
 ) -> None:

@@ -79,6 +79,7 @@ def test_error_messages_require_permission_to_view_failures(
         assert (find(allowed, term), find(denied, term)) == ([job.pk], [])
 
 
+@pytest.mark.slow
 def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("failed", payload=payload({"to": ["Ada@example.com"]}, 'C:\\new "Ärger"', order=5))
     make_job(payload=payload("bob@example.com"))
@@ -171,6 +172,7 @@ def test_statement_timeout_ends_search_without_breaking_transaction(make_job: Ma
     assert Job.objects.count() == 1
 
 
+@pytest.mark.slow
 def test_capped_job_counts_are_shown_with_a_plus_sign(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

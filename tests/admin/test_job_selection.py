@@ -95,6 +95,7 @@ def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -
     assert find(superuser_client, "customer_id=4, export") == [ids[1], ids[0]]
 
 
+@pytest.mark.slow
 def test_filter_matches_only_an_argument_or_header_of_that_name(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
@@ -258,6 +259,7 @@ def test_select_all_is_refused_if_the_list_is_incomplete(
     assert Job.objects.filter(state="ready").count() == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query", ["?queue=default", "?state=blocked&limit_key=flood", "?queue=default&before=999999999"]
 )
@@ -271,6 +273,7 @@ def test_select_all_finds_the_matching_jobs_beyond_the_rows_that_a_list_reads(
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == flood
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ACTIONS)
 def test_confirmation_of_ticked_rows_says_that_the_search_is_incomplete(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, action: str
@@ -303,6 +306,7 @@ def test_confirmation_and_custom_actions_include_the_jobs_that_the_list_did_not_
     assert counts == [4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [login.module_path, login_by_keyword.module_path])
 def test_positional_secret_stays_hidden_after_the_signature_has_changed(
     superuser_client: Client, make_job: MakeJob, settings: Any, path: str

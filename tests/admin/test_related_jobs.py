@@ -102,6 +102,7 @@ def test_parent_of_many_jobs_links_to_the_list(superuser_client: Client) -> None
     assert f"--where parent_job={parent}" in run_command("explain", parent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "headers",
     [

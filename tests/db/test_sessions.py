@@ -168,6 +168,7 @@ def test_internal_worker_connection_limits_time_idle_in_transaction(configured: 
             cursor.execute(f'ALTER DATABASE "{database}" RESET {IDLE_TIMEOUT}')
 
 
+@pytest.mark.slow
 def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() -> None:
     with mock.patch.object(sessions, "MIN_CLIENT_TIMEOUT", timedelta(seconds=1)):
         service = ServiceThread(

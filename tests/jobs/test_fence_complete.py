@@ -313,6 +313,7 @@ def test_job_fails_if_completion_is_not_committed(job_task, args):
     assert Failure.objects.get().kind == "error"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job_task", "args"),
     [
@@ -365,6 +366,7 @@ def test_job_stays_running_if_commit_never_reaches_database(context):
     assert get_committed_state(context.job_id) == ("done", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("abandoned", [False, True])
 def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned, context, monkeypatch):
     calls = []

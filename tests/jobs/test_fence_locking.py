@@ -112,6 +112,7 @@ def test_worker_keeps_job_if_transaction_outlasts_the_lease(kind, fencing):
     assert row(context.job_id).state == "done"
 
 
+@pytest.mark.slow
 @for_each_fencing_mode
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_worker_keeps_job_after_long_transaction_rolls_back(block, fencing):

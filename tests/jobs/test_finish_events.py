@@ -119,6 +119,7 @@ RECORDED_OUTCOMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "failing_sql", ["RAISE 'a trigger says no'", "PERFORM 1 / 0", "PERFORM * FROM no_such_table"]
 )

@@ -153,6 +153,7 @@ RESENT_WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["reply", "request"])
 @pytest.mark.parametrize("write", RESENT_WRITES)
 def test_write_resent_after_connection_loss_is_applied_once(write: str, at: str) -> None:

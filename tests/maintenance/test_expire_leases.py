@@ -42,6 +42,7 @@ def test_lease_expiry_ends_job_that_may_not_run_again():
     assert (row(retryable).state, row(healthy).state) == ("running", "running")
 
 
+@pytest.mark.slow
 @every_write
 def test_worker_cannot_write_to_job_cancelled_after_its_lease_expired(action, lease):
     """Maintenance finished the job, so the write does not count as already accepted."""

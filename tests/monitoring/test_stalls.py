@@ -193,6 +193,7 @@ def test_retried_attempts_do_not_displace_failed_jobs_from_count(monkeypatch):
     assert (overview.queues[0].status.failed, overview.queues[0].status.capped_counts) == (1, ())
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("overlapping_runs", [0, 3])
 @pytest.mark.parametrize("is_manual", [False, True])

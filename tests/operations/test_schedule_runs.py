@@ -199,6 +199,7 @@ def test_schedule_list_fits_100_columns() -> None:
     assert output.count("reason") == 30
 
 
+@pytest.mark.slow
 def test_backfills_do_not_displace_regular_runs() -> None:
     create_schedule()
     make_due()

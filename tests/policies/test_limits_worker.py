@@ -103,6 +103,7 @@ def test_exhausted_rate_limit_schedules_a_single_recheck() -> None:
     assert unblocker.seconds_until_wakeup is None
 
 
+@pytest.mark.slow
 def test_limit_keys_are_checked_in_batches_of_100() -> None:
     create_blocked_jobs(*(f"key {number}" for number in range(130)))
     unblocker = LimitUnblocker(using="default")

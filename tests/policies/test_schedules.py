@@ -187,6 +187,7 @@ def test_next_run_is_scheduled_even_if_current_job_waits_for_a_limit() -> None:
     assert occurrences() == moments
 
 
+@pytest.mark.slow
 def test_many_due_schedules_are_processed_in_batches() -> None:
     occurrence = now()
     Schedule.objects.bulk_create(

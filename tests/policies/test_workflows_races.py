@@ -73,6 +73,7 @@ def test_reading_result_of_retried_prerequisite_raises() -> None:
     assert f"job {first.id}, because it was retried" in last.errors[-1].traceback
 
 
+@pytest.mark.slow
 def test_cancelling_dependents_scales_linearly() -> None:
     """Buffer hits stay proportional to the workflow's size, even with stale planner statistics."""
 

@@ -172,6 +172,7 @@ def test_debounced_job_waits_from_the_last_enqueue(move: Move) -> None:
     assert_due_tomorrow(move)
 
 
+@pytest.mark.slow
 def test_workflow_step_waits_for_its_delay(move: Move) -> None:
     chain(noop.s(), noop.using(run_after=DAY).s(), noop.s()).enqueue()
     assert len(run_jobs()) == 1
@@ -213,6 +214,7 @@ def test_waiting_for_a_result_times_out_under_freezegun() -> None:
         noop.enqueue().wait(timeout=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("start", [PAST, FUTURE])
 @pytest.mark.parametrize("library", ["freezegun", "time-machine"])
@@ -226,6 +228,7 @@ def test_batch_worker_runs_only_due_jobs(library: str, start: datetime) -> None:
     assert list(Job.objects.order_by("pk").values_list("state", flat=True)) == ["done", "scheduled"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "subject", [creates_order, enqueues_jobs, enqueues_job_async], ids=lambda item: item.name
 )

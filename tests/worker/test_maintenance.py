@@ -48,6 +48,7 @@ def test_worker_prunes_old_rows_automatically(settings):
     assert Revocation.objects.get().key == "13"
 
 
+@pytest.mark.slow
 def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     harness: ProcessHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +76,7 @@ def test_locked_due_job_does_not_cause_maintenance_busy_loop(
     running.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "results, runs",
     [

@@ -246,6 +246,7 @@ def test_job_of_dead_worker_runs_again_only_if_attempts_remain(
     assert AT_MOST_ONCE_ADVICE in get_message(harness, once)
 
 
+@pytest.mark.slow
 @pools
 @pytest.mark.parametrize(("max_attempts", "flags"), [(ONE, []), (SEVERAL, ["--prefetch", "0"])])
 def test_finished_job_keeps_its_slot_while_its_row_is_locked(

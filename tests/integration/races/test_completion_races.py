@@ -96,6 +96,7 @@ def test_worker_can_complete_job_if_competing_claim_rolls_back(lease):
     assert not Rejection.objects.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", [True, False], ids=["changed row", "unchanged row"])
 def test_strict_lease_checking_detects_expiry_while_waiting_for_row_lock(changed):
     """The lease expires during the wait, so the clock must be read after the row lock is acquired."""

@@ -153,6 +153,7 @@ def test_duplicate_that_arrives_during_the_cancelling_write_gets_its_own_job(
     assert_one_job_runs()
 
 
+@pytest.mark.slow
 @each_enqueue_method
 @pytest.mark.parametrize("is_only_locked", [False, True], ids=["updated", "locked"])
 def test_duplicate_runs_if_the_cancelling_write_overtakes_its_extension(
@@ -171,6 +172,7 @@ def test_duplicate_runs_if_the_cancelling_write_overtakes_its_extension(
     assert_one_job_runs()
 
 
+@pytest.mark.slow
 @each_enqueue_method
 @pytest.mark.parametrize("write", ["claim", "heartbeat", "release"])
 def test_expiry_is_extended_although_the_worker_is_writing_to_the_job(

@@ -103,6 +103,8 @@ def move_jobs(source_model: Any, capsys: Any) -> Callable[[], list[str]]:
     return run
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_moved_jobs_keep_their_options_and_order_and_run(source_model: Any, move_jobs: Any) -> None:
     first = enqueue_in_source(echo.using(priority=-7, queue_name="reports"), text="früh")
     second = enqueue_in_source(send_receipt.using(run_after=FUTURE), 42)

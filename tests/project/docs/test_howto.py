@@ -58,6 +58,8 @@ def test_task_alias_example_runs_job_enqueued_under_old_import_path(open_page) -
         assert Job.objects.get(pk=leftover.pk).state == "cancelled"
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_staging_example_keeps_all_copied_jobs_from_running(open_page) -> None:
     with open_page("docs/howto/deployment.md") as page:
         page.run(through="jobs cancel --task")
@@ -85,6 +87,8 @@ def test_documented_pgbouncer_role_settings_satisfy_system_check(open_page) -> N
         transaction.set_rollback(True)
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_scaling_guide_examples_work(open_page, rf) -> None:
     with open_page("docs/howto/scaling.md") as page:
         examples = page.run(through="def request_report")
@@ -96,6 +100,8 @@ def test_scaling_guide_examples_work(open_page, rf) -> None:
         assert (job.state, job.payload["args"]) == ("done", [examples.order.pk])
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_sharding_guide_examples_work(open_page) -> None:
     with open_page("docs/howto/multiple-databases.md") as page:
         examples = page.run()
@@ -104,6 +110,8 @@ def test_sharding_guide_examples_work(open_page) -> None:
         assert not Job.objects.using("default").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch, request) -> None:
     monkeypatch.setenv("METRICS_TOKEN", "secret")
     monkeypatch.setattr(MetricsView, "_cache", {})

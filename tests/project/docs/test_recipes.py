@@ -33,6 +33,8 @@ ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@e
 """
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.parametrize(
     ("settings", "subject"),
     [

@@ -89,6 +89,8 @@ def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
         assert (imported.progress.fraction, imported.progress.note) == (1, "Imported 2 orders")
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_retries_page_examples_work(open_page, order) -> None:
     warehouse = Mock()
     with open_page("docs/topics/retries.md", warehouse=warehouse) as page:
@@ -162,6 +164,8 @@ def test_leases_page_examples_work(open_page, order) -> None:
         assert Job.objects.values_list("state", "generation").get(pk=examples.result.id) == ("done", 2)
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_workers_page_examples_work(open_page, order, monkeypatch, database_url) -> None:
     monkeypatch.setenv("PGQUEUE_DATABASE_URL", database_url)  # For the process pool.
     with open_page("docs/topics/workers.md") as page:
@@ -173,6 +177,8 @@ def test_workers_page_examples_work(open_page, order, monkeypatch, database_url)
         assert Receipt.objects.get().order == order
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_periodic_tasks_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/periodic-tasks.md") as page:
         page.run()
@@ -211,6 +217,8 @@ def test_cron_rules_for_first_tuesday_of_month_behave_as_documented(
     assert all(time.day <= 7 and time.weekday() == 1 for time in status.occurrences) == only_first_tuesdays
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_limits_page_examples_work(open_page) -> None:
     with open_page("docs/topics/limits.md") as page:
         examples = page.run(through="PAYMENTS")
@@ -276,6 +284,8 @@ def test_workflows_page_examples_work(open_page) -> None:
         assert [attempt.value for attempt in run_jobs(at=timedelta(hours=2))] == ["2027-01.csv.gz"]
 
 
+@pytest.mark.slow
+@pytest.mark.compat
 def test_testing_page_examples_work(open_page) -> None:
     with open_page("docs/topics/testing.md") as page:
         examples = page.run(through="class AsyncTests")

@@ -64,6 +64,7 @@ def test_task_finished_is_sent_for_cancelled_dependents() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_workflow_with_large_groups_runs_every_job() -> None:
     results = chain(
         group(step(run, n) for n in range(300)), group(step(run, n) for n in range(300))

@@ -158,6 +158,7 @@ async def read_state_in_thread() -> list[Any]:
     return await asyncio.to_thread(read_state)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", STATE_CHANGES)
 def test_connection_state_set_in_helper_thread_does_not_leak_to_next_job(name: str) -> None:

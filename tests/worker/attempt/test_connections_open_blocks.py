@@ -57,6 +57,7 @@ async def leak_generator_in_sync_to_async() -> None:
     await sync_to_async(fail_while_iterating)()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "left",
     [

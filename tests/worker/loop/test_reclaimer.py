@@ -232,6 +232,7 @@ def claim_ready_jobs(registry: LeaseRegistry, slots: int = 5) -> list[Lease]:
     return leases
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "queues", [("default", "default"), ("limited", "limited"), ("default", "limited")], ids=str
