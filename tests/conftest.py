@@ -78,7 +78,8 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
     """Import each test module in one process at a time, so that the others can use its cached bytecode.
 
-    In a new checkout, every process would otherwise compile the same modules at the same time.
+    In a new checkout, every process would otherwise compile the same modules at the same time. A run that is paused
+    during an import holds up other runs in the same checkout.
     """
     if not isinstance(collector, pytest.Module):
         return (yield)

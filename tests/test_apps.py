@@ -59,7 +59,6 @@ def test_schedule_name_conflict_is_logged_and_migrate_continues(
     assert line.levelno == logging.ERROR and "shop.tasks.other" in line.getMessage()
 
 
-@pytest.mark.slow
 @pytest.mark.compat
 @pytest.mark.parametrize("format", ["json", "xml", "yaml"])
 def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, format: str) -> None:

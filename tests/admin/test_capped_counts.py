@@ -103,7 +103,6 @@ def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_clien
     assert b'pgqueue_jobs{queue="large",state="blocked"} 5.0' in metrics
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("time_out_counts")
 @pytest.mark.parametrize(
     ("path", "expected"),

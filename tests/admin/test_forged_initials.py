@@ -28,6 +28,7 @@ def forge_unchanged(**fields: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.parametrize("button", ["_save", "_saveasnew"])
 @pytest.mark.parametrize(
     ("task_path", "message"),

@@ -134,6 +134,7 @@ def test_resume_time_without_pause_is_validation_error(
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.parametrize(("zone", "end"), [("Asia/Tokyo", datetime.max), ("America/Anchorage", datetime.min)])
 def test_extreme_datetimes_render_despite_time_zone_overflow(
     superuser_client: Client, make_job: Callable[..., Job], zone: str, end: datetime

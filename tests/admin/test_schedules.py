@@ -289,7 +289,6 @@ def test_sensitive_arguments_are_hidden_and_read_only(
     assert (schedule.task, schedule.arguments, schedule.rule) == (task_path, arguments, "0 4 * * *")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("task_path", [unlock.module_path, "other:shop.unlock"])
 def test_form_refuses_sensitive_tasks_and_those_of_integrations(
     superuser_client: Client, task_path: str

@@ -62,7 +62,6 @@ def test_worker_does_not_start_without_utf8(latin: str) -> None:
     assert Job.objects.using(latin).get().state == "ready"
 
 
-@pytest.mark.slow
 def test_system_check_reports_non_utf8_database(latin: str, settings: Any) -> None:
     assert [
         message.id for message in checks.run_checks(databases=[latin]) if "pgqueue" in str(message.id)

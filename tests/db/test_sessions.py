@@ -169,6 +169,7 @@ def test_internal_worker_connection_limits_time_idle_in_transaction(configured: 
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_internal_worker_connection_is_terminated_if_left_idle_in_transaction() -> None:
     with mock.patch.object(sessions, "MIN_CLIENT_TIMEOUT", timedelta(seconds=1)):
         service = ServiceThread(

@@ -314,6 +314,7 @@ def test_job_fails_if_completion_is_not_committed(job_task, args):
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.parametrize(
     ("job_task", "args"),
     [

@@ -17,6 +17,7 @@ FAILURES = """
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.django_db
 def test_loading_job_history_does_not_scan_failures_of_other_jobs() -> None:
     job_id = new_job(generation=60, worker_ids=["w"] * 60)

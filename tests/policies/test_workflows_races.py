@@ -74,6 +74,7 @@ def test_reading_result_of_retried_prerequisite_raises() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_cancelling_dependents_scales_linearly() -> None:
     """Buffer hits stay proportional to the workflow's size, even with stale planner statistics."""
 

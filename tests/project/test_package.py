@@ -138,7 +138,6 @@ def dist_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow
 def test_wheel_contains_exactly_the_package(dist_dir: Path) -> None:
     (wheel,) = dist_dir.glob("*.whl")
     assert wheel.name.startswith("django_pgqueue_leases-") and wheel.name.endswith("-py3-none-any.whl")

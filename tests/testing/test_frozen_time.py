@@ -215,6 +215,7 @@ def test_waiting_for_a_result_times_out_under_freezegun() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("start", [PAST, FUTURE])
 @pytest.mark.parametrize("library", ["freezegun", "time-machine"])

@@ -195,6 +195,7 @@ def test_background_thread_stops_waiting_when_woken_or_stopped() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
     """The server accepts the TCP connection but never responds."""
     original = connections["default"]

@@ -159,6 +159,7 @@ async def read_state_in_thread() -> list[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", STATE_CHANGES)
 def test_connection_state_set_in_helper_thread_does_not_leak_to_next_job(name: str) -> None:

@@ -58,6 +58,7 @@ async def leak_generator_in_sync_to_async() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.compat
 @pytest.mark.parametrize(
     "left",
     [

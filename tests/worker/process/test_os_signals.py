@@ -23,7 +23,6 @@ from tests.support.harness import DEFAULT_FLAGS, ProcessHarness
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("thread", ["main", "other"])
 def test_worker_command_runs_in_any_thread_and_leaves_signal_handlers_unchanged(
     harness: ProcessHarness, thread: str
