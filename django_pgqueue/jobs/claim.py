@@ -2,7 +2,7 @@
 
 The worker and the test helpers both claim through `claim()`. Its caller, `policies.queues`,
 applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
-each job's generation (its claim counter), so that later writes from a previous owner are rejected.
+each job's generation (its claim counter), so that later writes from a previous owner are rejected (`jobs.fence`).
 """
 
 from __future__ import annotations

@@ -15,14 +15,13 @@ from django_pgqueue.contrib.celery.attempt import CeleryAttempt
 from django_pgqueue.contrib.celery.conf import get_backend
 from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.models import Job
+from tests.support.holding import build_job_context
 from tests.worker.batches import succeed
 
 
 @pytest.mark.django_db(transaction=True)
-def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection():
-    attempt = CeleryAttempt(
-        SimpleNamespace(database="default", claimed_job=None), SimpleNamespace(backend=object())
-    )
+def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection(lease):
+    attempt = CeleryAttempt(build_job_context(lease), SimpleNamespace(backend=object()))
     opened = []
 
     def record_connection(connection, **kwargs):
@@ -39,7 +38,8 @@ def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection()
                 assert connections["default"] is job_connection
         connection_created.disconnect(record_connection)
         transaction.set_rollback(True)
-    assert sorted(job.headers["external_id"] for job in Job.objects.all()) == ["a", "b", "c"]
+    members = Job.objects.exclude(pk=lease.job_id)
+    assert sorted(job.headers["external_id"] for job in members) == ["a", "b", "c"]
     assert [wrapper.connection for wrapper in opened] == [None]
 
 

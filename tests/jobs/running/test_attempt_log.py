@@ -19,7 +19,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobLogFilter, task
 from django_pgqueue.compat import TASKS_PACKAGE
-from django_pgqueue.jobs.attempt_log import LINES_LEFT_OUT, MAX_LOG_BYTES, MAX_LOG_LINES
+from django_pgqueue.jobs.running.attempt_log import LINES_LEFT_OUT, MAX_LOG_BYTES, MAX_LOG_LINES
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
 from tests.worker.pools.harness import MakeHarness, acall_with_timeout, make_harness  # noqa: F401

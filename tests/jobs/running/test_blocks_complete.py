@@ -11,10 +11,12 @@ from django.db import DatabaseError, OperationalError, connection, transaction
 from django_pgqueue import LeaseLost, task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import Verdict
+from django_pgqueue.contrib.celery.attempt import build_handled_failure
 from django_pgqueue.exceptions import InvalidPayload, JobCancelled
-from django_pgqueue.jobs import fence
 from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs.callbacks import encode_failure_callback
+from django_pgqueue.jobs.running import transactions
+from django_pgqueue.jobs.running.blocks import finish_block
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.attempt.executor import JobExecutor
 from testproject import consumer
@@ -380,9 +382,9 @@ def test_worker_keeps_checking_whether_commit_succeeded_during_outage(abandoned,
                 context.claimed_job.end(None)
         raise OperationalError("the server is unavailable")
 
-    monkeypatch.setattr(fence, "RECONNECT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(transactions, "RECONNECT_INTERVAL_SECONDS", 0.01)
     with disconnect_at_commit(at="reply"):
-        monkeypatch.setattr(fence, "diagnose_failed_job_updates", raise_unavailable)
+        monkeypatch.setattr(transactions, "diagnose_failed_job_updates", raise_unavailable)
         with pytest.raises(OperationalError) if abandoned else nullcontext(), context.complete("once"):
             create_order()
     assert len(calls) == 3
@@ -428,6 +430,10 @@ def test_only_current_owner_succeeds_among_concurrent_completions():
     assert Job.objects.exclude(state="done").count() == 0
 
 
+def failing_block(context, error):
+    return finish_block(context.claimed_job, partial(build_handled_failure, context.claimed_job, error))
+
+
 @pytest.mark.parametrize(
     ("error", "state", "kind"),
     [(LookupError("no order"), "failed", "error"), (JobCancelled(1), "cancelled", "cancelled")],
@@ -437,9 +443,8 @@ def test_handled_failure_commits_the_writes_and_ends_the_job_for_good(error, sta
     job_id = new_job(payload={"args": [], "kwargs": {}, "on_failure": {**callback, "on_cancel": True}})
     context = build_job_context(claim_one("A"))
 
-    with context.complete() as completion:
+    with failing_block(context, error):
         create_order()
-        completion.record_handled_failure(error)
         assert get_committed_state(job_id) == ("running", 0)
 
     assert get_committed_state(job_id) == (state, 1)
@@ -453,16 +458,17 @@ def test_handled_failure_commits_the_writes_and_ends_the_job_for_good(error, sta
 
 
 def test_handled_failure_is_rolled_back_with_its_block(context):
-    with pytest.raises(KeyError), context.complete() as completion:
-        completion.record_handled_failure(LookupError("no order"))
+    with pytest.raises(KeyError), failing_block(context, LookupError("no order")):
         raise KeyError
 
     assert (row(context.job_id).state, Failure.objects.count()) == ("running", 0)
 
 
 def test_handled_failure_is_refused_after_the_task_has_ended_the_transaction(context):
-    with pytest.raises(transaction.TransactionManagementError), context.complete() as completion:
+    with (
+        pytest.raises(transaction.TransactionManagementError),
+        failing_block(context, LookupError("no order")),
+    ):
         connection.cursor().execute("ROLLBACK")
-        completion.record_handled_failure(LookupError("no order"))
 
     assert (row(context.job_id).state, Failure.objects.count()) == ("running", 0)

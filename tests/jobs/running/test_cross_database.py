@@ -9,11 +9,11 @@ from psycopg import sql
 from django_pgqueue import task
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.cross_database import is_read_only_sql
+from django_pgqueue.jobs.running.cross_database import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
-from tests.jobs.test_fence import create_order, for_fence_and_complete, order_numbers
+from tests.jobs.running.test_blocks import create_order, for_fence_and_complete, order_numbers
 from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, new_job, row
 

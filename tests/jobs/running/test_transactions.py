@@ -10,8 +10,8 @@ from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import LeaseLost, task
-from django_pgqueue.jobs import reclaim, store
-from django_pgqueue.jobs.fence import MAX_UNCOUNTED_CONFLICTS
+from django_pgqueue.jobs import fence, reclaim
+from django_pgqueue.jobs.running.guards import MAX_UNCOUNTED_CONFLICTS
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.testing import run_jobs
 from testproject import consumer
@@ -336,5 +336,5 @@ def test_stale_lease_does_not_renew_reclaimed_job():
     expire(lease.job_id)
     (newer,) = reclaim.reclaim(worker="B")
     before = row(lease.job_id).lease_until
-    store.renew_lease_of_locked_job(lease, using="default")
+    fence.renew_lease_of_locked_job(lease, using="default")
     assert row(newer.job_id).lease_until == before

@@ -11,8 +11,9 @@ from django.db import connections
 from django_pgqueue import LeaseLost
 from django_pgqueue.db.connections import close_all_connections
 from django_pgqueue.exceptions import CrossDatabaseWrite
-from django_pgqueue.jobs import claim, fence
+from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
+from django_pgqueue.jobs.running import blocks
 from django_pgqueue.models import Rejection
 from django_pgqueue.serialization import encode_result
 from testproject.shop.models import Order
@@ -158,7 +159,7 @@ def test_cancellation_during_commit_still_marks_job_completed(context, monkeypat
         may_commit.wait(60)
         return encode_result(result, **options)
 
-    monkeypatch.setattr(fence, "encode_result", encode_slowly)
+    monkeypatch.setattr(blocks, "encode_result", encode_slowly)
     asyncio.run(body())
     assert order_numbers() == {"1"}
     assert row(context.job_id).state == "done"

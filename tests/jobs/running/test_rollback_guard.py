@@ -13,7 +13,12 @@ from django_pgqueue.models import Failure, Queue
 from django_pgqueue.testing import run_jobs
 from testproject.shop.models import Order
 from tests.integration.processes import attempt_tasks
-from tests.jobs.test_async_transaction import context, create_order, for_fence_and_complete, order_numbers
+from tests.jobs.running.test_async_transaction import (
+    context,
+    create_order,
+    for_fence_and_complete,
+    order_numbers,
+)
 
 __all__ = ["context"]  # the fixture
 

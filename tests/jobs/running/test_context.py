@@ -9,8 +9,8 @@ from django_pgqueue import JobCancelled, LeaseLost, operations
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
-from django_pgqueue.jobs.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.jobs.lease import seconds_since_boot
+from django_pgqueue.jobs.running.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.models import Job, Rejection
 from testproject import consumer
 from testproject.lab.waiting import until

@@ -12,8 +12,8 @@ from django.db import transaction
 
 from django_pgqueue import JobContext, LeaseLost
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs.claimed_job import AttemptOptions, Phase, StopReason
 from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.jobs.running.claimed_job import AttemptOptions, Phase, StopReason
 from django_pgqueue.models import Job
 from django_pgqueue.worker.attempt.failures import build_timeout_outcome
 from tests.support.holding import build_job_context
