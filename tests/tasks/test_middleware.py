@@ -286,7 +286,8 @@ async def inside_mixed_middleware() -> list[str]:
     return await describe_surroundings()
 
 
-async def wait_until_timed_out() -> None:
+@task(middleware=[Impatient], max_attempts=1)
+async def time_out() -> None:
     events.pop().reschedule(0)
     try:
         await asyncio.sleep(10)
@@ -295,15 +296,9 @@ async def wait_until_timed_out() -> None:
         raise
 
 
-@task(middleware=[Impatient], max_attempts=1)
-async def time_out() -> None:
-    await wait_until_timed_out()
-
-
-@task(middleware=[Impatient, Middleware], max_attempts=1, transactional=True)
-async def time_out_in_transaction() -> None:
-    await plain.aenqueue()
-    await wait_until_timed_out()
+@task(middleware=[Impatient, Middleware], max_attempts=1)
+async def time_out_inside_sync_middleware() -> None:
+    await time_out.func()
 
 
 def run_worker() -> None:
@@ -335,7 +330,7 @@ def test_middleware_of_async_task_runs_in_order_on_slot_thread_or_event_loop(
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("kind", [time_out, time_out_in_transaction])
+@pytest.mark.parametrize("kind", [time_out, time_out_inside_sync_middleware])
 def test_asyncio_timeout_in_middleware_cancels_async_task(run: Callable[[], object], kind: Any) -> None:
     kind.enqueue()
     run()

@@ -133,19 +133,25 @@ def slow() -> None:
 async def fenced_order_async(context: JobContext, number: str) -> None:
     """Async version of `fenced_order`."""
     key = await context.aonce("key", sync_to_async(lambda: number))
-    async with context.fence():
-        await sync_to_async(create_order)(f"{key} kept")
-    async with context.complete(result=key):
-        await Order.objects.acreate(number=f"{key} done", amount=1)
+
+    def write() -> None:
+        with context.fence():
+            create_order(f"{key} kept")
+        with context.complete(result=key):
+            Order.objects.create(number=f"{key} done", amount=1)
+
+    await sync_to_async(write)()
 
 
-@task(transactional=True)
-async def atomic_order_async(number: str, error: bool = False) -> str:
+@task(takes_context=True)
+async def atomic_order_async(context: JobContext, number: str, error: bool = False) -> None:
     """Async version of `atomic_order`."""
-    await sync_to_async(create_order)(number)
-    if error:
-        raise ValueError("rolled back")
-    return number
+
+    def complete() -> None:
+        with context.complete() as completion:
+            completion.result = atomic_order.func(number, error)
+
+    await sync_to_async(complete)()
 
 
 @task(takes_context=True)

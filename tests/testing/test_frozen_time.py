@@ -12,7 +12,7 @@ import freezegun
 import psycopg
 import pytest
 import time_machine
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import call_command
 from django.db import connection
 from django.utils import timezone
@@ -95,8 +95,11 @@ def enqueues_jobs() -> None:
 
 @task(takes_context=True)
 async def enqueues_job_async(context: Any) -> None:
-    async with context.complete():
-        await noop.aenqueue()
+    def complete() -> None:
+        with context.complete():
+            noop.enqueue()
+
+    await sync_to_async(complete)()
 
 
 @task(takes_context=True)

@@ -7,6 +7,7 @@ from pkgutil import walk_packages
 from unittest import mock
 
 import pytest
+from asgiref.sync import sync_to_async
 from celery import shared_task
 from django.contrib import admin
 from django.contrib.auth.models import Group
@@ -36,8 +37,11 @@ def create_group(context) -> None:
 
 @task(takes_context=True)
 async def acreate_group(context) -> None:
-    async with context.complete():
-        await Group.objects.acreate(name="async")
+    def complete() -> None:
+        with context.complete():
+            Group.objects.create(name="async")
+
+    await sync_to_async(complete)()
 
 
 @shared_task

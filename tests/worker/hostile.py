@@ -51,11 +51,6 @@ def raise_in_transaction(member: str, exits: bool) -> None:
     raise make_error(member, exits)
 
 
-@task(transactional=True)
-async def raise_in_async_transaction(member: str, exits: bool) -> None:
-    raise make_error(member, exits)
-
-
 @task(takes_context=True)
 def raise_after_completion(context: JobContext, member: str, exits: bool) -> None:
     with context.complete():

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import django
+from asgiref.sync import sync_to_async
 from django.db import connection
 
 from django_pgqueue import Backoff, JobContext, Retry, task
@@ -396,15 +397,16 @@ async def block_the_loop(context: JobContext, seconds: float) -> bool:
 @task(takes_context=True, max_attempts=1)
 async def meet_inside_a_fence(context: JobContext, mine: str, other: str, fails: bool) -> None:
     """Write inside a fence and stay in it until the gate named `other` opens."""
-    async with context.fence():
-        from asgiref.sync import sync_to_async
 
-        await sync_to_async(insert_effect)(context, mine)
-        note(f"inside {mine}")
-        while not await sync_to_async(_is_gate_open)(other):
-            await asyncio.sleep(0.02)
-        if fails:
-            raise Deliberate("inside the block")
+    def write_and_wait() -> None:
+        with context.fence():
+            insert_effect(context, mine)
+            note(f"inside {mine}")
+            wait_for_gate(other)
+            if fails:
+                raise Deliberate("inside the block")
+
+    await sync_to_async(write_and_wait)()
 
 
 def _is_gate_open(other: str) -> bool:

@@ -275,13 +275,6 @@ def a_transactional_task_is_all_or_nothing(name: str) -> Iterator[None]:
 
 
 @case
-def an_async_task_may_be_transactional(name: str) -> Iterator[None]:
-    result = tasks.charge_async.enqueue(name)
-    yield
-    assert (reload_result(result).return_value, get_records(name)) == ("charged", ["charged"])
-
-
-@case
 def on_commit_callbacks_run_after_commit(name: str) -> Iterator[None]:
     result = tasks.register_commit_callbacks.enqueue(name)
     yield

@@ -6,6 +6,7 @@ import uuid
 from datetime import timedelta
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django.db import IntegrityError, connection, transaction
 from django.utils import timezone, translation
 
@@ -163,10 +164,13 @@ def write_fenced(context: JobContext, case: str) -> None:
 
 @task(takes_context=True)
 async def write_fenced_async(context: JobContext, case: str) -> str:
-    async with context.fence():
-        await Order.objects.acreate(number=uuid.uuid4().hex[:20], customer=f"{case}: fenced", amount=1)
-    async with context.complete("by itself"):
-        await Order.objects.acreate(number=uuid.uuid4().hex[:20], customer=f"{case}: completed", amount=1)
+    def write() -> None:
+        with context.fence():
+            Order.objects.create(number=uuid.uuid4().hex[:20], customer=f"{case}: fenced", amount=1)
+        with context.complete("by itself"):
+            Order.objects.create(number=uuid.uuid4().hex[:20], customer=f"{case}: completed", amount=1)
+
+    await sync_to_async(write)()
     return "not kept"
 
 
@@ -204,12 +208,6 @@ def charge(context: JobContext, case: str) -> str:
     record(case, f"charged {context.attempt}")
     if context.attempt == 1:
         raise SampleError
-    return "charged"
-
-
-@task(transactional=True)
-async def charge_async(case: str) -> str:
-    await Order.objects.acreate(number=uuid.uuid4().hex[:20], customer=f"{case}: charged", amount=1)
     return "charged"
 
 

@@ -4,16 +4,14 @@ import asyncio
 import atexit
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
-from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 from django.db import OperationalError, connection
 
 from django_pgqueue import Backoff, DoNotRetry, JobContext, Middleware, Retry, Snooze, task
-from django_pgqueue.models import Queue
 from django_pgqueue.tasks.middleware import RunningAttempt
 
 from .notes import note, wait_for_gate
@@ -119,42 +117,6 @@ def with_middleware(context: JobContext, how: str) -> None:
 def wait_at_exit() -> None:
     atexit.register(wait_for_gate, "exit")
     atexit.register(note, "exiting")
-
-
-async def write_rows_until_one_coroutine_fails() -> None:
-    async def write(number: int) -> None:
-        for step in range(3):
-            await Queue.objects.acreate(name=f"written-{uuid4()}")
-            if number == step == 0:
-                raise ValueError("on purpose")
-
-    await asyncio.gather(*map(write, range(5)))
-
-
-class WaitAfterAttempt(Middleware):
-    @asynccontextmanager
-    async def awrap_attempt(self, attempt: RunningAttempt) -> AsyncIterator[None]:
-        try:
-            yield
-        finally:
-            for _ in range(5):  # The other coroutines take turns with these queries.
-                await Queue.objects.acount()
-
-
-@task(takes_context=True)
-async def gather_in_complete(context: JobContext) -> None:
-    async with context.complete():
-        await write_rows_until_one_coroutine_fails()
-
-
-@task(transactional=True)
-async def gather_in_transactional_task() -> None:
-    await write_rows_until_one_coroutine_fails()
-
-
-@task(transactional=True, middleware=[WaitAfterAttempt])
-async def gather_inside_middleware() -> None:
-    await write_rows_until_one_coroutine_fails()
 
 
 @task(timeout=timedelta(seconds=0.5), timeout_grace=timedelta(0))

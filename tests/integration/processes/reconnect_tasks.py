@@ -41,10 +41,7 @@ def enter(context: JobContext, block: str) -> None:
 
 @task(takes_context=True)
 async def aenter(context: JobContext, block: str) -> None:
-    await sync_to_async(pause)(context)
-    with record_exception(context):
-        async with getattr(context, block)():
-            await sync_to_async(write)(context)
+    await sync_to_async(enter.func)(context, block)
 
 
 @task(takes_context=True)
@@ -77,24 +74,15 @@ def enter_in_transaction(context: JobContext, raw: bool) -> None:
 
 
 @task(takes_context=True)
-async def enter_with_deadline(context: JobContext, use_once: bool) -> None:
-    async def enter_block() -> None:
-        async with context.complete():
-            pass
-
+async def read_effect_with_deadline(context: JobContext) -> None:
     await sync_to_async(pause)(context)
-    await asyncio.wait_for(context.aonce("effect", int) if use_once else enter_block(), 0.5)
+    await asyncio.wait_for(context.aonce("effect", int), 0.5)
 
 
 @task(takes_context=True, transactional=True)
 def roll_back(context: JobContext) -> None:
     connection.cursor().execute("ROLLBACK")
     write(context)
-
-
-@task(takes_context=True, transactional=True)
-async def aroll_back(context: JobContext) -> None:
-    await sync_to_async(roll_back.func)(context)
 
 
 class SchemaMiddleware(Middleware):

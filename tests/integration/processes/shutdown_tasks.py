@@ -1,6 +1,5 @@
 """Tasks that are in a fenced block at the shutdown timeout. Their writes are rows of `process_audit`."""
 
-import asyncio
 import ctypes
 from itertools import count
 
@@ -32,10 +31,8 @@ def run_long_query(context: JobContext) -> None:
 
 
 @task(takes_context=True)
-async def await_in_block(context: JobContext) -> None:
-    async with context.complete():
-        await sync_to_async(write)(context)
-        await asyncio.sleep(60)
+async def await_block(context: JobContext) -> None:
+    await sync_to_async(wait_in_block.func)(context, "complete")
 
 
 @task(takes_context=True)

@@ -483,8 +483,12 @@ def complete_in_block(context: JobContext) -> None:
 @task(takes_context=True)
 async def acomplete_in_block(context: JobContext) -> None:
     """Complete the job with context.complete() from an async task."""
-    async with context.complete(result="by its own block"):
-        note("in complete()", job=context.job_id, generation=context.generation)
+
+    def complete() -> None:
+        with context.complete(result="by its own block"):
+            note("in complete()", job=context.job_id, generation=context.generation)
+
+    await sync_to_async(complete)()
 
 
 @task(takes_context=True, transactional=True)

@@ -306,14 +306,13 @@ def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool
 
 @pytest.mark.nightly
 @pools
-def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
+def test_asyncio_timeout_interrupts_wait_for_database_in_aonce(isolated_harness, server, pool):
     start_worker(isolated_harness, pool)
-    jobs = [start(isolated_harness, "enter_with_deadline", use_once) for use_once in (False, True)]
+    job = start(isolated_harness, "read_effect_with_deadline")
     with jobs_disconnected(isolated_harness, server):
         isolated_harness.open("enter")
-        for job in jobs:
-            isolated_harness.wait_state(job, "failed")
-            assert isolated_harness.failures(job)[0][2].endswith("TimeoutError")
+        isolated_harness.wait_state(job, "failed")
+        assert isolated_harness.failures(job)[0][2].endswith("TimeoutError")
 
 
 @pytest.mark.slow
@@ -321,10 +320,9 @@ def test_asyncio_timeout_interrupts_wait_for_database(isolated_harness, server, 
 @pools
 def test_transactional_task_fails_if_it_runs_rollback_in_raw_sql(isolated_harness, pool):
     start_worker(isolated_harness, pool)
-    for name in ("roll_back", "aroll_back"):
-        job = enqueue(isolated_harness, name)
-        isolated_harness.wait_state(job, "failed")
-        assert isolated_harness.failures(job) == [
-            (1, "error", "django.db.transaction.TransactionManagementError")
-        ]
+    job = enqueue(isolated_harness, "roll_back")
+    isolated_harness.wait_state(job, "failed")
+    assert isolated_harness.failures(job) == [
+        (1, "error", "django.db.transaction.TransactionManagementError")
+    ]
     assert isolated_harness.count("written") == 0

@@ -4,7 +4,6 @@ from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
-from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import DatabaseError, OperationalError, connection, transaction
 
@@ -119,22 +118,14 @@ class IntentionalError(Exception):
 OUTER_BLOCKS = {"atomic()": lambda context: transaction.atomic(), "fence()": lambda context: context.fence()}
 
 
-@pytest.mark.parametrize("kind", ["sync", "async"])
 @pytest.mark.parametrize("around", OUTER_BLOCKS)
-def test_context_complete_raises_inside_transaction(around, kind, context):
-    def complete():
-        with context.complete():
-            pytest.fail("the block was entered")
-
-    async def acomplete():
-        async with context.complete():
-            pytest.fail("the block was entered")
-
+def test_context_complete_raises_inside_transaction(around, context):
     with (
         pytest.raises(RuntimeError, match=r"complete\(\) inside a transaction.*the outermost block"),
         OUTER_BLOCKS[around](context),
+        context.complete(),
     ):
-        complete() if kind == "sync" else async_to_sync(acomplete)()
+        pytest.fail("the block was entered")
     assert get_committed_state(context.job_id) == ("running", 0)
     with context.complete(1):  # The context is still usable.
         create_order()

@@ -35,8 +35,7 @@ def create_group(context, name, fail=False):
 
 @task(takes_context=True)
 async def acreate_group(context, name):
-    async with context.fence():
-        await context.aonce("group", Group.objects.acreate, name=name)
+    await context.aonce("group", Group.objects.acreate, name=name)
     return (await context.aonce("group", Group.objects.acreate, name="second")).name
 
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
@@ -92,19 +92,10 @@ def test_transactional_task_can_run_longer_than_its_lease():
 
 
 @for_each_fencing_mode
-@pytest.mark.parametrize("kind", ["sync", "async"])
-def test_worker_keeps_job_if_transaction_outlasts_the_lease(kind, fencing):
+def test_worker_keeps_job_if_transaction_outlasts_the_lease(fencing):
     context = short_lease_context(fencing)
-
-    async def afence():
-        async with context.fence():
-            await sync_to_async(wait_for_lease_expiry)(context)
-
-    if kind == "async":
-        async_to_sync(afence)()
-    else:
-        with context.fence():
-            wait_for_lease_expiry(context)
+    with context.fence():
+        wait_for_lease_expiry(context)
     assert reclaim_in_thread() == []
     assert not context.lease_lost
     with context.complete():
@@ -233,8 +224,7 @@ def write_in_a_transaction():
 
 @task(takes_context=True, max_attempts=2)
 async def awrite_in_a_block(context, block):
-    async with getattr(context, block)():
-        await sync_to_async(create_order)()
+    await sync_to_async(write_in_a_block.func)(context, block)
 
 
 def run_until_finished(job_id):

@@ -129,7 +129,7 @@ def test_retries_page_examples_work(open_page, order) -> None:
 
 
 def test_transactions_page_examples_work(open_page) -> None:
-    render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf"]), Mock(), Mock()
+    render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf", "async.pdf"]), Mock(), Mock()
     with open_page(
         "docs/topics/transactions.md", render_pdf=render_pdf, payments=payments, warehouse=warehouse
     ) as page:
@@ -145,6 +145,10 @@ def test_transactions_page_examples_work(open_page) -> None:
         examples.regenerate_receipts.enqueue([order.pk])
         assert get_outcomes() == ["done", "done"]
         assert (Order.objects.get().amount, Receipt.objects.get().pdf) == (10, "new.pdf")
+
+        Receipt.objects.all().delete()
+        examples.create_receipt_async.enqueue(order.pk)
+        assert (get_outcomes(), Receipt.objects.get().pdf) == (["done"], "async.pdf")
 
         payments.charge.side_effect = [ConnectionError, "payment-1", "payment-2"]
         warehouse.ship.side_effect = [ConnectionError, None]

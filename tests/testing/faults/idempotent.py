@@ -6,6 +6,7 @@ import contextlib
 import uuid
 from datetime import timedelta
 
+from asgiref.sync import sync_to_async
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.utils import timezone
@@ -139,8 +140,11 @@ def increments_conditionally(order_id: int) -> None:
 
 @task(takes_context=True)
 async def completes_in_async(context: JobContext, order_id: int) -> None:
-    async with context.complete():
-        await Rendering.objects.acreate(order_id=order_id, job_id=1, generation=1)
+    def complete() -> None:
+        with context.complete():
+            Rendering.objects.create(order_id=order_id, job_id=1, generation=1)
+
+    await sync_to_async(complete)()
 
 
 @task(transactional=True)

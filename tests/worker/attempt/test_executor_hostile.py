@@ -20,7 +20,6 @@ RECORDED = {
     "raise_in_group": "ExceptionGroup",
     "raise_as_cause": "ValueError",
     "raise_in_transaction": "",
-    "raise_in_async_transaction": "",
 }
 
 

@@ -1,0 +1,81 @@
+"""The fenced blocks of an async task stay atomic beside other coroutines, after a timeout and during a deploy."""
+
+import pytest
+
+from django_pgqueue import operations
+from tests.integration.processes import async_block_tasks
+from tests.integration.processes.test_shutdown_in_blocks import pools, start_worker
+from tests.support.harness import ProcessHarness
+
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("audit_table")]
+
+
+def enqueue(harness: ProcessHarness, task: str, *args: object, max_attempts: int = 2) -> int:
+    return harness.enqueue(f"{async_block_tasks.__name__}.{task}", *args, max_attempts=max_attempts)
+
+
+def get_written_numbers(harness: ProcessHarness, job: int) -> list[int]:
+    rows = harness.sql("SELECT generation FROM process_audit WHERE job_id = %s ORDER BY 1", job)
+    return [row["generation"] for row in rows]
+
+
+def assert_only_second_generation_commits(harness: ProcessHarness, job: int) -> None:
+    assert harness.wait_state(job, "done")["result"] == 2
+    assert len(harness.notes("written", job)) == 2
+    assert get_written_numbers(harness, job) == [2]
+
+
+@pools
+def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
+    harness: ProcessHarness, pool: str
+) -> None:
+    job = enqueue(harness, "save_items_concurrently", 200)
+    start_worker(harness, pool, 1)
+    harness.wait_state(job, "done")
+    committed = [number for number in range(1, 201) if number % 3]
+    assert get_written_numbers(harness, job) == [*range(-200, 0), *committed]
+    assert sorted(note["number"] for note in harness.notes("committed")) == committed
+    assert harness.failures(job) == []
+
+
+@pytest.mark.slow
+@pools
+def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, pool: str) -> None:
+    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("query", "python", "python")]
+    _, resumed, terminated = jobs
+    start_worker(harness, pool, 3, settings={"tasks": {"TIMEOUT": 2, "TIMEOUT_GRACE": 2}})
+    harness.wait_note("cancelled", resumed)
+    harness.open(f"resume-{resumed}")  # During the grace period.
+    harness.wait_state(terminated, "done")
+    if pool == "threads":  # The abandoned thread reaches the end of its block after the retry.
+        harness.open(f"resume-{terminated}")
+        harness.wait_note("left block", terminated, count=2)
+    for job in jobs:
+        assert_only_second_generation_commits(harness, job)
+        assert harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
+
+
+@pytest.mark.slow
+@pools
+def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarness, pool: str) -> None:
+    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("query", "python")]
+    old_worker = start_worker(harness, pool, 2)
+    harness.wait_note("written", count=2)
+    start_worker(harness, pool, 1)
+    old_worker.stop()
+    assert old_worker.wait() == 0, old_worker.output
+    for job in jobs:
+        assert_only_second_generation_commits(harness, job)
+        assert (harness.brief(job), harness.failures(job)) == (("done", 2, 1), [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exception", ["JobTimeout", "JobCancelled"])
+def test_check_stops_a_loop_inside_sync_to_async(harness: ProcessHarness, exception: str) -> None:
+    job = enqueue(harness, "loop_with_checks", max_attempts=1)
+    timeout = 1 if exception == "JobTimeout" else 60
+    start_worker(harness, "threads", 2, settings={"tasks": {"TIMEOUT": timeout, "TIMEOUT_GRACE": 0}})
+    harness.wait_note("started", job)
+    if exception == "JobCancelled":
+        operations.cancel(job, force=True)
+    assert harness.wait_note("stopped", job)["exception"] == exception

@@ -1,0 +1,104 @@
+"""An async task uses `context.fence()` and `context.complete()` through `sync_to_async()`, as it would `atomic()`."""
+
+import asyncio
+import threading
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import transaction
+
+from django_pgqueue import DoNotRetry, LeaseLost, task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.testing import run_jobs
+from tests.jobs.running.test_blocks import context, create_order, for_fence_and_complete, order_numbers
+from tests.support.tools import WAIT_TIMEOUT, expire_and_reclaim, only_rejection, row
+
+__all__ = ["context"]  # the fixture
+
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+
+REMEDY = r"block in a function, and await that function with sync_to_async\(\)"
+
+
+@task(takes_context=True, max_attempts=3)
+async def use_async_with(context, block):
+    async with getattr(context, block)():
+        await sync_to_async(create_order)()
+
+
+@task(takes_context=True)
+async def use_plain_with(context, block):
+    with getattr(context, block)():
+        await sync_to_async(create_order)()
+
+
+@for_fence_and_complete
+def test_async_with_fails_the_job_permanently(block):
+    job_id = int(use_async_with.enqueue(block).id)
+    with pytest.raises(DoNotRetry, match=REMEDY):
+        run_jobs(raise_errors=True)
+    assert (row(job_id).state, row(job_id).attempts, order_numbers()) == ("failed", 1, set())
+
+
+@for_fence_and_complete
+def test_plain_with_in_a_coroutine_is_refused(block, context):
+    with pytest.raises(SynchronousOnlyOperation, match=REMEDY):
+        async_to_sync(use_plain_with.func)(context, block)
+    assert (row(context.job_id).state, order_numbers()) == ("running", set())
+
+
+@for_fence_and_complete
+def test_direct_call_refuses_the_same_code_as_a_worker(block):
+    with pytest.raises(DoNotRetry, match=REMEDY):
+        use_async_with.call(block)
+    with pytest.raises(SynchronousOnlyOperation, match=REMEDY):
+        use_plain_with.call(block)
+
+
+async def do_nothing(): ...
+
+
+def test_coroutine_function_cannot_be_transactional():
+    with pytest.raises(InvalidTask, match=f"do_nothing is async.*{REMEDY}"):
+        task(transactional=True)(do_nothing)
+
+
+@for_fence_and_complete
+def test_stale_block_is_rejected_and_raises_in_the_coroutine(block, context):
+    expire_and_reclaim(context.claimed_job.lease)
+
+    def write():
+        with getattr(context, block)():
+            pytest.fail("the block was entered")
+
+    async def await_block():
+        with pytest.raises(LeaseLost):
+            await sync_to_async(write)()
+
+    async_to_sync(await_block)()
+    rejection = only_rejection(context.job_id)
+    assert (rejection.action, rejection.verdict) == (block, "superseded")
+
+
+@pytest.mark.parametrize("block", ["atomic", "fence", "complete"])
+def test_asyncio_timeout_does_not_roll_back_a_running_block(block, context):
+    has_timed_out = threading.Event()
+
+    def write(expire_timeout):
+        with transaction.atomic() if block == "atomic" else getattr(context, block)():
+            create_order()
+            expire_timeout()
+            assert has_timed_out.wait(WAIT_TIMEOUT.total_seconds())
+
+    async def await_block():
+        loop = asyncio.get_running_loop()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                await sync_to_async(write)(lambda: loop.call_soon_threadsafe(timeout.reschedule, 0))
+        has_timed_out.set()
+
+    async_to_sync(await_block)()
+    assert order_numbers() == {"1"}
+    assert row(context.job_id).state == ("done" if block == "complete" else "running")
+    assert not context.claimed_job.has_locked_row
