@@ -19,10 +19,17 @@ from django.apps import apps
 from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
-from django.utils.asyncio import async_unsafe
 
 from .checks import check_backend, require_app_installed
-from .compat import BaseTaskBackend, InvalidTask, Task, TaskResult, TaskResultDoesNotExist, TaskResultStatus
+from .compat import (
+    BaseTaskBackend,
+    InvalidTask,
+    Task,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    async_unsafe,
+)
 from .conf import Options, backend_aliases, parse_backend_options
 from .constants import EMAIL_REPORT_TASK, EMAIL_TASK, MAX_EMAIL_BYTES, parse_row_id
 from .db.routing import (

@@ -1,4 +1,4 @@
-"""Hide the differences between `django.tasks` and its backport, and between Python versions."""
+"""Hide the differences between `django.tasks` and its backport, and between Python versions. Supply missing types."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, TypeGuard, cast
+from typing import TYPE_CHECKING, TypeGuard, TypeVar, cast
 
 import django
 from django.core.exceptions import ImproperlyConfigured
@@ -42,6 +42,13 @@ else:  # Django 5.2: the `django-tasks` backport
     from django_tasks.exceptions import TaskResultDoesNotExist
     from django_tasks.signals import task_enqueued, task_finished, task_started
 
+if TYPE_CHECKING:  # Without django-stubs, Django's decorator would erase the signature of each function.
+    F = TypeVar("F", bound=Callable[..., Any])
+
+    def async_unsafe(message: str) -> Callable[[F], F]: ...
+else:
+    from django.utils.asyncio import async_unsafe
+
 TASKS_PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 
 
@@ -72,6 +79,7 @@ __all__ = [
     "TaskResult",
     "TaskResultDoesNotExist",
     "TaskResultStatus",
+    "async_unsafe",
     "get_signature",
     "is_task",
     "task_backends",

@@ -22,7 +22,6 @@ from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.db import connections
-from django.utils.asyncio import async_unsafe
 from django.utils.module_loading import import_string
 
 from ..compat import (
@@ -32,6 +31,7 @@ from ..compat import (
     TaskResult,
     TaskResultDoesNotExist,
     TaskResultStatus,
+    async_unsafe,
     task_backends,
 )
 from ..conf import BACKEND_PATH, get_raw_backend_options, is_queue_backend, parse_backend_options

@@ -71,7 +71,8 @@ def main() -> None:
             run = subprocess.run(
                 [*command, USES.name], cwd=project, env=environment, capture_output=True, text=True
             )
-            found = [(Path(file).name, int(line)) for file, line in _ERROR.findall(run.stdout)]
+            # An invalid `async with` has two errors, one for each missing method.
+            found = sorted({(Path(file).name, int(line)) for file, line in _ERROR.findall(run.stdout)})
             if found != expected:
                 sys.exit(
                     f"{checker} should find the {len(expected)} invalid calls, but reported:\n{run.stdout}{run.stderr}"

@@ -130,7 +130,21 @@ async def valid_usage(context: JobContext) -> None:
     assert_type(tasks[0].enqueue(1).return_value, object)
 
 
-def invalid_usage() -> None:
+def valid_synchronous_usage(context: JobContext) -> int:
+    assert_type(add.enqueue(1).wait(timeout=5).return_value, int)
+    with context.complete() as completion:
+        completion.result = 1
+    with context.fence():
+        return 1
+
+
+async def invalid_usage(context: JobContext) -> None:
+    async with context.fence():
+        pass
+    async with context.complete():
+        pass
+    add.enqueue(1).wait(timeout="5")
+    add.enqueue(1).cancel(forced=True)
     add.enqueue("1")
     send.enqueue()
     report.enqueue("2030-01-01", copy=True)
