@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -218,6 +219,39 @@ def test_block_neither_commits_nor_begins_after_the_shutdown_timeout(block, cont
     with pytest.raises(WorkerShutdown), getattr(context, block)():
         pytest.fail("the block was entered")
     assert (order_numbers(), row(context.job_id).state) == (set(), "running")
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize("error", [None, IntentionalError, SystemExit])
+@pytest.mark.parametrize("blocks", ["fence", "complete", "complete fence", "atomic fence"])
+def test_block_abandoned_at_shutdown_closes_its_connection_without_a_rollback(blocks, error, context):
+    """After a ROLLBACK, a pooler would give another client the session that the worker is about to terminate."""
+    context.claimed_job.stopping.set()
+    connection.ensure_connection()
+    raw = connection.connection
+    with (
+        mock.patch.object(raw, "rollback", wraps=raw.rollback) as rollback,
+        pytest.raises(SystemExit if error is SystemExit else WorkerShutdown),
+        contextlib.ExitStack() as stack,
+    ):
+        for block in blocks.split():
+            stack.enter_context(transaction.atomic() if block == "atomic" else getattr(context, block)())
+        create_order()
+        context.claimed_job.end(None)
+        if error:
+            raise error
+    assert (raw.closed, rollback.called) == (True, False)
+    create_order("cleanup")  # The task's `finally` blocks can still use the database.
+    assert order_numbers() == {"cleanup"}
+
+
+@for_fence_and_complete
+def test_block_that_fails_before_the_shutdown_timeout_keeps_its_connection(block, context):
+    context.claimed_job.stopping.set()
+    with pytest.raises(IntentionalError), getattr(context, block)():
+        raw = connection.connection
+        raise IntentionalError
+    assert connection.connection is raw and not raw.closed
 
 
 def test_side_effect_is_saved_if_the_attempt_ends_during_it(context):
