@@ -119,10 +119,11 @@ CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 def unwrap_control_exception(error: BaseException) -> BaseException:
     """Extract an exception that sets a job's outcome, such as Retry, from an exception group.
 
-    `asyncio.TaskGroup` wraps a task's exceptions in such groups. Return `error` unchanged unless it is a
-    group whose only member is one of CONTROL_EXCEPTIONS.
+    `asyncio.TaskGroup` wraps a task's exceptions in such groups. If all members are CONTROL_EXCEPTIONS of the same
+    class, return the first. Otherwise, return `error` unchanged.
     """
-    inner = error
-    while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
-        (inner,) = inner.exceptions
-    return inner if isinstance(inner, CONTROL_EXCEPTIONS) else error
+    if isinstance(error, BaseExceptionGroup):
+        first, *others = map(unwrap_control_exception, error.exceptions)
+        if isinstance(first, CONTROL_EXCEPTIONS) and all(type(other) is type(first) for other in others):
+            return first
+    return error

@@ -167,8 +167,8 @@ def test_permanent_failure_is_not_retried(how: str) -> None:
 
 
 @task(backoff=NO_BACKOFF, max_attempts=2)
-async def raise_in_task_group(how: str) -> None:
-    async def raise_exception() -> None:
+async def raise_in_task_group(kinds: str) -> None:
+    async def raise_exception(how: str) -> None:
         raise {
             "snooze": Snooze(timedelta(hours=1)),
             "retry": Retry(after=timedelta(hours=1)),
@@ -177,14 +177,15 @@ async def raise_in_task_group(how: str) -> None:
         }[how]
 
     async with asyncio.TaskGroup() as group:
-        group.create_task(raise_exception())
+        for how in kinds.split():
+            group.create_task(raise_exception(how))
 
 
 @pytest.mark.django_db(transaction=True)
 def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
     """asyncio.TaskGroup wraps exceptions in an ExceptionGroup."""
-    for how in ("snooze", "retry", "never", "error"):
-        raise_in_task_group.enqueue(how)
+    for kinds in ("snooze", "retry", "never", "error", "snooze snooze", "never never", "snooze error"):
+        raise_in_task_group.enqueue(kinds)
     run_worker()
     found = {job.payload["args"][0]: (job.state, job.attempts) for job in Job.objects.all()}
     expected = {
@@ -192,6 +193,9 @@ def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
         "retry": ("scheduled", 1),
         "never": ("failed", 1),
         "error": ("failed", 2),
+        "snooze snooze": ("scheduled", 0),
+        "never never": ("failed", 1),
+        "snooze error": ("failed", 2),
     }
     assert found == expected
 
