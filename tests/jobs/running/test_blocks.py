@@ -241,8 +241,35 @@ def test_block_abandoned_at_shutdown_closes_its_connection_without_a_rollback(bl
         if error:
             raise error
     assert (raw.closed, rollback.called) == (True, False)
-    create_order("cleanup")  # The task's `finally` blocks can still use the database.
+    create_order("cleanup")  # Django reconnects, for example in a `finally` block.
     assert order_numbers() == {"cleanup"}
+
+
+def test_outer_transaction_abandoned_between_two_blocks_closes_its_connection(context):
+    context.claimed_job.stopping.set()
+    with pytest.raises(WorkerShutdown), transaction.atomic():
+        raw = connection.connection
+        with context.fence():
+            create_order()
+        context.claimed_job.end(None)
+        with context.fence():
+            pytest.fail("the block was entered")
+    assert (raw.closed, order_numbers()) == (True, set())
+
+
+@for_fence_and_complete
+def test_block_does_not_begin_if_the_shutdown_timeout_passes_while_it_takes_the_lock(block, context):
+    def end_attempt_during_query(execute, *args):
+        context.claimed_job.stopping.set()
+        context.claimed_job.end(None)
+        return execute(*args)
+
+    with (
+        pytest.raises(WorkerShutdown),
+        connection.execute_wrapper(end_attempt_during_query),
+        getattr(context, block)(),
+    ):
+        pytest.fail("the block was entered")
 
 
 @for_fence_and_complete
