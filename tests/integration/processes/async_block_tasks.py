@@ -1,6 +1,7 @@
 """Async tasks that enter fenced blocks through `sync_to_async()`. Their writes are rows of `process_audit`."""
 
 import asyncio
+import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
@@ -11,6 +12,7 @@ from django.db import connection, transaction
 from django_pgqueue import Backoff, JobContext, task
 
 from .notes import note, wait_for_gate
+from .reconnect_tasks import record_exception
 from .shutdown_tasks import write
 
 
@@ -37,38 +39,33 @@ async def save_items_concurrently(context: JobContext, count: int) -> None:
 
 @task(takes_context=True, backoff=Backoff(base=timedelta(0)))
 async def stall_in_first_completion(context: JobContext, where: str) -> None:
-    """Write the generation in `complete()`. The first generation then stalls, in a query or in Python code."""
+    """Write the generation in `complete()`. The first generation then stalls in the way that `where` names."""
+    is_cancelled = threading.Event()
+    stall = {
+        "in a query": lambda: connection.cursor().execute("SELECT pg_sleep(60)"),
+        "at a gate": lambda: wait_for_gate("resume"),
+        "until cancelled": lambda: is_cancelled.wait(60),
+    }[where]
 
     def complete() -> None:
-        with context.complete(context.generation):
+        with record_exception(context), context.complete(context.generation):
             write(context, context.generation)
-            if context.generation == 1 and where == "query":
-                connection.cursor().execute("SELECT pg_sleep(60)")
-            elif context.generation == 1:
-                wait_for_gate(f"resume-{context.job_id}")
-
-    def complete_and_report() -> None:
-        try:
-            complete()
-        finally:
-            note("left block", job=context.job_id)
+            if context.generation == 1:
+                stall()
 
     try:
-        await sync_to_async(complete_and_report)()
-    except asyncio.CancelledError:
-        note("cancelled", job=context.job_id)
-        raise
+        await sync_to_async(complete)()
+    finally:
+        is_cancelled.set()
 
 
 @task(takes_context=True)
 async def loop_with_checks(context: JobContext) -> None:
     def loop() -> None:
         note("started", job=context.job_id)
-        try:
+        with record_exception(context):
             while True:
                 context.check()
                 time.sleep(0.01)
-        except Exception as error:
-            note("stopped", job=context.job_id, exception=type(error).__name__)
 
     await sync_to_async(loop)()

@@ -41,15 +41,16 @@ def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
 @pytest.mark.slow
 @pools
 def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, pool: str) -> None:
-    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("query", "python", "python")]
+    stalls = ("in a query", "until cancelled", "at a gate")
+    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in stalls]
     _, resumed, terminated = jobs
-    start_worker(harness, pool, 3, settings={"tasks": {"TIMEOUT": 2, "TIMEOUT_GRACE": 2}})
-    harness.wait_note("cancelled", resumed)
-    harness.open(f"resume-{resumed}")  # During the grace period.
+    start_worker(harness, pool, 3, settings={"tasks": {"TIMEOUT": 3, "TIMEOUT_GRACE": 2}})
+    assert harness.wait_note("raised", resumed)["exception"] == "JobTimeout"
     harness.wait_state(terminated, "done")
     if pool == "threads":  # The abandoned thread reaches the end of its block after the retry.
-        harness.open(f"resume-{terminated}")
-        harness.wait_note("left block", terminated, count=2)
+        harness.open("resume")
+        # The worker has closed its connection, and lets it open no other.
+        assert harness.wait_note("raised", terminated)["exception"] == "OperationalError"
     for job in jobs:
         assert_only_second_generation_commits(harness, job)
         assert harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
@@ -58,7 +59,7 @@ def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, p
 @pytest.mark.slow
 @pools
 def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarness, pool: str) -> None:
-    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("query", "python")]
+    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("in a query", "at a gate")]
     old_worker = start_worker(harness, pool, 2)
     harness.wait_note("written", count=2)
     start_worker(harness, pool, 1)
@@ -78,4 +79,4 @@ def test_check_stops_a_loop_inside_sync_to_async(harness: ProcessHarness, except
     harness.wait_note("started", job)
     if exception == "JobCancelled":
         operations.cancel(job, force=True)
-    assert harness.wait_note("stopped", job)["exception"] == exception
+    assert harness.wait_note("raised", job)["exception"] == exception

@@ -6,13 +6,14 @@ import threading
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_pgqueue import DoNotRetry, LeaseLost, task
 from django_pgqueue.compat import InvalidTask
+from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.testing import run_jobs
 from tests.jobs.running.test_blocks import context, create_order, for_fence_and_complete, order_numbers
-from tests.support.tools import WAIT_TIMEOUT, expire_and_reclaim, only_rejection, row
+from tests.support.tools import WAIT_TIMEOUT, expire_and_reclaim, only_rejection, row, session
 
 __all__ = ["context"]  # the fixture
 
@@ -39,6 +40,20 @@ def test_async_with_fails_the_job_permanently(block):
     with pytest.raises(DoNotRetry, match=REMEDY):
         run_jobs(raise_errors=True)
     assert (row(job_id).state, row(job_id).attempts, order_numbers()) == ("failed", 1, set())
+
+
+@task(takes_context=True, max_attempts=3)
+async def use_async_with_in_task_group(context):
+    async with asyncio.TaskGroup() as group:
+        for _ in range(3):
+            group.create_task(use_async_with.func(context, "fence"))
+
+
+def test_async_with_in_several_coroutines_fails_the_job_permanently():
+    job_id = int(use_async_with_in_task_group.enqueue().id)
+    with pytest.raises(DoNotRetry, match=REMEDY):
+        run_jobs(raise_errors=True)
+    assert (row(job_id).state, row(job_id).attempts) == ("failed", 1)
 
 
 @for_fence_and_complete
@@ -102,3 +117,41 @@ def test_asyncio_timeout_does_not_roll_back_a_running_block(block, context):
     assert order_numbers() == {"1"}
     assert row(context.job_id).state == ("done" if block == "complete" else "running")
     assert not context.claimed_job.has_locked_row
+
+
+@for_fence_and_complete
+def test_block_that_waits_for_the_row_lock_still_runs_after_its_coroutine_is_cancelled(block, context):
+    is_locking = threading.Event()
+
+    def write():
+        is_locking.set()
+        with getattr(context, block)():
+            create_order("in block")
+
+    async def cancel_block(release_lock):
+        call = asyncio.create_task(sync_to_async(write)())
+        assert await asyncio.to_thread(is_locking.wait, WAIT_TIMEOUT.total_seconds())
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        release_lock()
+        await sync_to_async(create_order)("afterwards")
+
+    with session() as other:
+        other.autocommit = False
+        other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+        async_to_sync(cancel_block)(other.rollback)
+    assert order_numbers() == {"in block", "afterwards"}
+    assert not (context.claimed_job.has_locked_row or connection.in_atomic_block)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_write_to_another_database_rolls_back_the_block_of_an_async_task(context):
+    def write():
+        with context.fence():
+            create_order()
+            create_order("2", using="other")
+
+    with pytest.raises(CrossDatabaseWrite):
+        async_to_sync(sync_to_async(write))()
+    assert order_numbers() == order_numbers("other") == set()

@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 from django.core.management import call_command
 from django.db import DatabaseError, OperationalError, connection, transaction
+from django.db.models.functions import Now
 
-from django_pgqueue import LeaseLost, task
+from django_pgqueue import JobTimeout, LeaseLost, task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import Verdict
 from django_pgqueue.contrib.celery.attempt import build_handled_failure
@@ -16,6 +17,7 @@ from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs.callbacks import encode_failure_callback
 from django_pgqueue.jobs.running import transactions
 from django_pgqueue.jobs.running.blocks import finish_block
+from django_pgqueue.jobs.running.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.worker.attempt.executor import JobExecutor
 from testproject import consumer
@@ -24,6 +26,7 @@ from tests.support.holding import build_claimed_job, build_job_context, disconne
 from tests.support.tools import (
     backend_pid,
     claim_one,
+    expire,
     expire_and_reclaim,
     new_job,
     row,
@@ -421,6 +424,28 @@ def test_only_current_owner_succeeds_among_concurrent_completions():
     assert Job.objects.exclude(state="done").count() == 0
 
 
+def test_completion_neither_commits_nor_begins_after_the_timeout(context):
+    context.claimed_job.start(AttemptOptions(timeout=1))
+    with pytest.raises(JobTimeout), context.complete():
+        create_order()
+        context.claimed_job.request_stop(StopReason.TIMEOUT)
+    with pytest.raises(JobTimeout), context.complete():
+        pytest.fail("the block was entered")
+    assert get_committed_state(context.job_id) == ("running", 0)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"generation": 2}, {"last_attempted_at": Now()}, {"state": "ready", "lease_until": None}],
+    ids=["generation", "claim time", "state"],
+)
+def test_completion_is_refused_if_its_own_block_has_changed_the_claim(change, context):
+    with pytest.raises(transaction.TransactionManagementError, match="row was changed"), context.complete():
+        create_order()
+        Job.objects.update(**change)
+    assert get_committed_state(context.job_id) == ("running", 0)
+
+
 def failing_block(context, error):
     return finish_block(context.claimed_job, partial(build_handled_failure, context.claimed_job, error))
 
@@ -463,3 +488,11 @@ def test_handled_failure_is_refused_after_the_task_has_ended_the_transaction(con
         connection.cursor().execute("ROLLBACK")
 
     assert (row(context.job_id).state, Failure.objects.count()) == ("running", 0)
+
+
+def test_handled_failure_commits_if_a_strict_lease_expires_while_the_row_is_locked(lease):
+    context = build_job_context(lease._replace(fencing="strict"))
+    with failing_block(context, LookupError("no order")):
+        create_order()
+        expire(context.job_id)
+    assert get_committed_state(context.job_id) == ("failed", 1)
