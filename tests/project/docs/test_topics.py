@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unittest
 from datetime import UTC, datetime, timedelta
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from django.contrib.auth.models import Permission, User
@@ -129,9 +129,13 @@ def test_retries_page_examples_work(open_page, order) -> None:
 
 
 def test_transactions_page_examples_work(open_page) -> None:
-    render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf", "async.pdf"]), Mock(), Mock()
+    render_pdf, payments, warehouse = Mock(side_effect=["old.pdf", "new.pdf"]), Mock(), Mock()
     with open_page(
-        "docs/topics/transactions.md", render_pdf=render_pdf, payments=payments, warehouse=warehouse
+        "docs/topics/transactions.md",
+        render_pdf=render_pdf,
+        download_pdf=AsyncMock(return_value="async.pdf"),
+        payments=payments,
+        warehouse=warehouse,
     ) as page:
         examples = page.run()
         order = examples.order
@@ -147,7 +151,7 @@ def test_transactions_page_examples_work(open_page) -> None:
         assert (Order.objects.get().amount, Receipt.objects.get().pdf) == (10, "new.pdf")
 
         Receipt.objects.all().delete()
-        examples.create_receipt_async.enqueue(order.pk)
+        examples.download_receipt.enqueue(order.pk)
         assert (get_outcomes(), Receipt.objects.get().pdf) == (["done"], "async.pdf")
 
         payments.charge.side_effect = [ConnectionError, "payment-1", "payment-2"]
