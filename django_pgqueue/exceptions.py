@@ -119,11 +119,11 @@ CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 def unwrap_control_exception(error: BaseException) -> BaseException:
     """Extract an exception that sets a job's outcome, such as Retry, from an exception group.
 
-    `asyncio.TaskGroup` wraps a task's exceptions in such groups. If all members are CONTROL_EXCEPTIONS of the same
-    class, return the first. Otherwise, return `error` unchanged.
+    `asyncio.TaskGroup` wraps a task's exceptions in such groups. If all members are instances of the same class in
+    CONTROL_EXCEPTIONS, return the first. Otherwise, return `error` unchanged.
     """
     if isinstance(error, BaseExceptionGroup):
-        first, *others = map(unwrap_control_exception, error.exceptions)
-        if isinstance(first, CONTROL_EXCEPTIONS) and all(type(other) is type(first) for other in others):
-            return first
+        members = [unwrap_control_exception(member) for member in error.exceptions]
+        if any(all(isinstance(member, kind) for member in members) for kind in CONTROL_EXCEPTIONS):
+            return members[0]
     return error

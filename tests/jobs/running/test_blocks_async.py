@@ -12,6 +12,7 @@ from django_pgqueue import DoNotRetry, LeaseLost, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.testing import run_jobs
+from testproject.lab.waiting import until
 from tests.jobs.running.test_blocks import context, create_order, for_fence_and_complete, order_numbers
 from tests.support.tools import WAIT_TIMEOUT, expire_and_reclaim, only_rejection, row, session
 
@@ -121,16 +122,18 @@ def test_asyncio_timeout_does_not_roll_back_a_running_block(block, context):
 
 @for_fence_and_complete
 def test_block_that_waits_for_the_row_lock_still_runs_after_its_coroutine_is_cancelled(block, context):
-    is_locking = threading.Event()
+    pid = connection.connection.info.backend_pid
+
+    def is_blocked():
+        return bool(other.execute("SELECT pg_blocking_pids(%s) <> '{}'", [pid]).fetchone()[0])
 
     def write():
-        is_locking.set()
         with getattr(context, block)():
             create_order("in block")
 
     async def cancel_block(release_lock):
         call = asyncio.create_task(sync_to_async(write)())
-        assert await asyncio.to_thread(is_locking.wait, WAIT_TIMEOUT.total_seconds())
+        await asyncio.to_thread(until, is_blocked, "the block waits for the lock")
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call

@@ -166,6 +166,10 @@ def test_permanent_failure_is_not_retried(how: str) -> None:
     assert (result.status, result.attempts, count_starts("good", how)) == (TaskResultStatus.FAILED, 1, 1)
 
 
+class CardDeclined(DoNotRetry):
+    pass
+
+
 @task(backoff=NO_BACKOFF, max_attempts=2)
 async def raise_in_task_group(kinds: str) -> None:
     async def raise_exception(how: str) -> None:
@@ -173,6 +177,7 @@ async def raise_in_task_group(kinds: str) -> None:
             "snooze": Snooze(timedelta(hours=1)),
             "retry": Retry(after=timedelta(hours=1)),
             "never": DoNotRetry("no"),
+            "declined": CardDeclined(),
             "error": ValueError("no"),
         }[how]
 
@@ -184,7 +189,16 @@ async def raise_in_task_group(kinds: str) -> None:
 @pytest.mark.django_db(transaction=True)
 def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
     """asyncio.TaskGroup wraps exceptions in an ExceptionGroup."""
-    for kinds in ("snooze", "retry", "never", "error", "snooze snooze", "never never", "snooze error"):
+    for kinds in (
+        "snooze",
+        "retry",
+        "never",
+        "error",
+        "snooze snooze",
+        "never declined",
+        "snooze error",
+        "snooze never",
+    ):
         raise_in_task_group.enqueue(kinds)
     run_worker()
     found = {job.payload["args"][0]: (job.state, job.attempts) for job in Job.objects.all()}
@@ -194,10 +208,12 @@ def test_snooze_and_retry_exceptions_work_inside_task_group() -> None:
         "never": ("failed", 1),
         "error": ("failed", 2),
         "snooze snooze": ("scheduled", 0),
-        "never never": ("failed", 1),
+        "never declined": ("failed", 1),
         "snooze error": ("failed", 2),
+        "snooze never": ("failed", 2),
     }
     assert found == expected
+    assert Job.objects.get(payload__args=["never declined"]).failures.get().message == "no"
 
 
 @task(max_attempts=1, takes_context=True)
