@@ -132,7 +132,7 @@ class Options:
     #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
     #: The dotted path of a function that each child of the process pool calls before `django.setup()`. See
-    #: [child processes](../topics/workers.md#running-code-when-a-process-starts).
+    #: [child processes](../topics/workers.md#what-a-job-inherits).
     child_initializer: str | None = None
     #: How long a job waits for a worker that has its task, and whose version of the task accepts the job's
     #: arguments, before it fails.
@@ -376,6 +376,11 @@ def get_project_module_names() -> set[str]:
     module_paths.append(os.environ.get("DJANGO_SETTINGS_MODULE"))
     packages = {name.partition(".")[0] for name in module_paths if isinstance(name, str) and name}
     return packages | {*get_task_modules()}
+
+
+def get_forced_script_prefix() -> str:
+    """Return the script prefix that `django.setup()` sets."""
+    return settings.FORCE_SCRIPT_NAME or "/"
 
 
 def get_root_urlconf() -> object:

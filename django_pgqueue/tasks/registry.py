@@ -30,11 +30,17 @@ _ALIASES: dict[str, str] = {}
 class TaskProvider(Protocol):
     """An integration whose tasks are in another library's registry. Their paths have the form `prefix:name`."""
 
+    #: Whether a job in a child process starts from a copy of all the context variables that the child has set up.
+    inherits_context: bool
+
     def import_tasks(self) -> None:
         """Import the modules that declare the tasks. Each worker process calls this when it starts."""
 
     def prepare_to_fork(self, worker_id: str) -> None:
         """Set up what the children should inherit. With `--preload`, the worker calls this before it forks."""
+
+    def prepare_template(self) -> None:
+        """Change what the children inherit, without affecting the worker. The template calls this when it starts."""
 
     def find_task(self, name: str) -> Task:
         """Return the task with this name, or raise ImportError. The name is untrusted and must not be imported."""
@@ -50,6 +56,12 @@ class TaskProvider(Protocol):
 task_providers: dict[str, TaskProvider] = {}
 
 
+def get_task_provider(path: str) -> TaskProvider | None:
+    """Return the provider to which a task's path belongs, or None if it is a dotted path or its prefix is unknown."""
+    prefix, separator, _ = path.partition(":")
+    return task_providers.get(prefix) if separator else None
+
+
 def is_task_path(path: str) -> bool:
     """Return whether the text could be a task's path in some process, which may have other providers."""
     prefix, separator, _ = path.partition(":")
@@ -62,9 +74,8 @@ def find_task(path: str) -> Task:
     Raise ImportError if it does not exist, or TypeError if the object is not a task. Errors raised while
     importing its module propagate.
     """
-    prefix, separator, name = path.partition(":")
-    if separator and prefix in task_providers:
-        return task_providers[prefix].find_task(name)
+    if provider := get_task_provider(path):
+        return provider.find_task(path.partition(":")[2])
     try:
         return _import_task(path)
     except INTERRUPTIONS:

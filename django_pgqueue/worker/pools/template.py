@@ -6,8 +6,8 @@ to fork a child, and to report a child's exit code. Linux kills the template whe
 when the template dies.
 
 The fork server of `multiprocessing` is similar, but it imports the project again, and its children skip the project's
-`atexit` handlers, in which Sentry and OpenTelemetry send their last events. Running those handlers takes three private
-names of the standard library: `weakref.finalize._registry`, `threading._shutdown` and `atexit._run_exitfuncs`.
+`atexit` handlers, in which Sentry and OpenTelemetry send their last events. Starting and ending a child here takes
+a few private names of the standard library, which `docs/contributing/private-apis.md` lists.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from __future__ import annotations
 import atexit
 import gc
 import json
-import multiprocessing
+import logging.handlers
+import multiprocessing.util
 import os
 import select
 import signal
@@ -33,6 +34,8 @@ from django.core.cache import caches
 
 from ...db.connections import close_all_connections
 from ...db.sessions import close_connection_pools
+from ...tasks.registry import task_providers
+from ..attempt.inheritance import discard_caches
 from ..process.os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
 from . import child
 from .spawn import ChildSettings, detach_child, die_with_parent
@@ -155,10 +158,7 @@ def _prepare_to_fork() -> None:
     close_all_connections()
     close_connection_pools()
     caches.close_all()
-    # Some cache backends, such as Django's for Redis, disconnect only when they are garbage collected.
-    for alias in caches:
-        with suppress(AttributeError):  # The cache has not been used.
-            del caches[alias]
+    discard_caches()  # Some backends, such as Django's for Redis, disconnect only when they are garbage collected.
     gc.unfreeze()
     gc.collect()
     gc.freeze()  # Later collections would write to the shared objects, which copies their pages.
@@ -184,6 +184,10 @@ def _set_up_template(worker_pid: int) -> None:
     # Otherwise the first child to exit would delete, for example, a module's TemporaryDirectory.
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
+    # Otherwise the first child to exit would terminate the daemon processes that the worker has started.
+    multiprocessing.process._children.clear()  # type: ignore[attr-defined]
+    for provider in task_providers.values():
+        provider.prepare_template()
 
 
 def _answer_requests(requests: socket.socket, settings: ChildSettings) -> None:
@@ -227,6 +231,8 @@ def _run_child(template_pid: int, sock: socket.socket, settings: ChildSettings) 
     try:
         detach_child(template_pid)
         multiprocessing.current_process().name = "pgqueue-child"
+        _reopen_rotating_logs()
+        multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]  # These restart queues, for example.
         if numpy_random := sys.modules.get("numpy.random"):  # Python reseeds only its own generator.
             numpy_random.seed()
         child.main(sock, settings)
@@ -241,3 +247,20 @@ def _run_child(template_pid: int, sock: socket.socket, settings: ChildSettings) 
             with suppress(SystemExit):  # prepare_exit() interrupts the wait for threads.
                 step()
         os._exit(code)
+
+
+def _reopen_rotating_logs() -> None:
+    """Continue the current log files. The inherited ones may be full or old, so each new child would rotate again."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = {handler for each in loggers if isinstance(each, logging.Logger) for handler in each.handlers}
+    handlers |= {each.target for each in handlers if isinstance(each, logging.handlers.MemoryHandler)}
+    for handler in handlers:
+        if not isinstance(handler, logging.handlers.BaseRotatingHandler) or handler.mode != "a":
+            continue
+        if stream := handler.setStream(None):  # type: ignore[arg-type]  # The next record opens the file.
+            stream.close()
+        if isinstance(handler, logging.handlers.TimedRotatingFileHandler):
+            started_at = time.time()
+            with suppress(OSError):  # The file does not exist yet.
+                started_at = os.path.getmtime(handler.baseFilename)
+            handler.rolloverAt = handler.computeRollover(int(started_at))
