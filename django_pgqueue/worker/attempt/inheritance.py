@@ -8,6 +8,7 @@ management command would find. The workers guide lists the differences that rema
 from __future__ import annotations
 
 import decimal
+import gc
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -70,8 +71,10 @@ class JobContexts:
         are_closed = context.run(_close_caches, job)
         # The client of an interrupted job may have an unread reply, which the next job would take for its own.
         if not are_closed or (job.stop_reason is not None and job.started_at is not None):
+            del context
             discard_caches()
             self._prepare_contexts()
+            gc.collect()
         return result
 
     def _prepare_contexts(self) -> None:
@@ -102,7 +105,10 @@ def _close_caches(job: ClaimedJob) -> bool:
 
 
 def discard_caches() -> None:
-    """Forget this thread's caches, so that Django creates new ones."""
+    """Forget this thread's caches, so that Django creates new ones.
+
+    The caller then runs the garbage collector, because some backends, such as Django's for Redis, disconnect only then.
+    """
     for alias in caches:
         with suppress(AttributeError):  # The cache has not been used.
             del caches[alias]

@@ -158,7 +158,7 @@ def _prepare_to_fork() -> None:
     close_all_connections()
     close_connection_pools()
     caches.close_all()
-    discard_caches()  # Some backends, such as Django's for Redis, disconnect only when they are garbage collected.
+    discard_caches()
     gc.unfreeze()
     gc.collect()
     gc.freeze()  # Later collections would write to the shared objects, which copies their pages.

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import decimal
+import gc
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -46,7 +48,7 @@ def harness(settings: Any) -> Iterator[PoolHarness]:
 def get_cache_of_next_job(harness: PoolHarness, alias: str = "default") -> Any:
     seen = []
     harness.run(lambda: seen.append(caches[alias]))
-    return seen[0]
+    return seen.pop()
 
 
 def test_slot_keeps_its_caches_and_closes_them_after_each_job(harness: PoolHarness) -> None:
@@ -112,18 +114,26 @@ def test_caches_are_discarded_after_a_timeout(harness: PoolHarness, timed_task: 
     assert get_cache_of_next_job(harness) is second
 
 
-def test_caches_are_discarded_after_a_cancellation(harness: PoolHarness) -> None:
-    first = get_cache_of_next_job(harness)
+def test_caches_are_freed_after_a_cancellation(harness: PoolHarness) -> None:
+    """Django's Redis backend is part of a reference cycle too, and disconnects only when it is freed."""
 
     async def wait() -> None:
         await asyncio.sleep(60)
 
-    (job,) = harness.submit(wait)
-    harness.wait(lambda: job.has_started_function, "the job has started")
-    job.request_stop(StopReason.CANCEL)
-    harness.pool.interrupt(job)
-    harness.wait_for_results(job)
-    assert get_cache_of_next_job(harness) is not first
+    def cancel_a_job() -> None:
+        (job,) = harness.submit(wait)
+        harness.wait(lambda: job.has_started_function, "the job has started")
+        job.request_stop(StopReason.CANCEL)
+        harness.pool.interrupt(job)
+        harness.wait_for_results(job)
+
+    cancel_a_job()  # The event loop keeps the context of the job that has started it.
+    first = weakref.ref(get_cache_of_next_job(harness))
+    first().cycle = first()
+    gc.collect()  # Only a full collection can free the cache from now on.
+    cancel_a_job()
+    cancel_a_job()  # The loop may still have referred to the previous job's context.
+    assert first() is None
 
 
 @task
