@@ -195,16 +195,6 @@ def get_idle_pooled_connections() -> list[BaseDatabaseWrapper]:
     ]
 
 
-def holds_cursor_or_advisory_lock(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the connection's session holds an advisory lock or the cursor of a `QuerySet.iterator()`."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT EXISTS (SELECT FROM pg_cursors WHERE is_holdable)"
-            " OR EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())"
-        )
-        return bool(cursor.fetchone()[0])
-
-
 def discard_all_connections() -> None:
     """Close and forget this thread's database connections, so that Django creates new ones."""
     for connection in connections.all(initialized_only=True):

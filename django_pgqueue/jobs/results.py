@@ -36,7 +36,7 @@ from ..compat import (
 )
 from ..conf import BACKEND_PATH, get_raw_backend_options, is_queue_backend, parse_backend_options
 from ..constants import FINISHED_STATES, State, parse_row_id
-from ..db.connections import get_idle_pooled_connections, holds_cursor_or_advisory_lock, in_test_transaction
+from ..db.connections import get_idle_pooled_connections, in_test_transaction
 from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
 from ..db.sessions import CURRENT_TRACKER
 from ..db.sql import ROW_IS_UNCOMMITTED
@@ -162,8 +162,8 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
     def wait(self, timeout: timedelta | float | None = None) -> Self:
         """Block until the job is done, failed or cancelled.
 
-        Outside a job, the thread's idle connections return to Django's connection pool between polls, if the
-        project uses one. The caller may continue on another connection, whose session settings can differ.
+        The caller keeps its database connections. To leave them in Django's connection pool between polls, call
+        `connections.close_all()` first.
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
@@ -190,8 +190,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
     async def await_(self, timeout: timedelta | float | None = None) -> Self:
         """Wait asynchronously until the job is done, failed or cancelled.
 
-        This is the async version of `wait()`, and frees pooled connections in the same way. The name has an
-        underscore because `await` is a keyword.
+        This is the async version of `wait()`. The name has an underscore because `await` is a keyword.
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
@@ -628,7 +627,6 @@ class ResultPoller:
         self._timeout_seconds = _timeout_to_seconds(timeout)
         self._deadline = seconds_since_boot() + self._timeout_seconds  # freezegun stops time.monotonic().
         self._pause = FIRST_POLL_SECONDS
-        self._must_keep_connection: dict[str, bool] = {}  # By database alias.
 
     def poll(self) -> float | None:
         """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
@@ -644,26 +642,19 @@ class ResultPoller:
             hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
             raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
         pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
-        self._return_connections_to_pool()
         return min(pause, remaining)
-
-    def _return_connections_to_pool(self) -> None:
-        """Let other requests use this thread's pooled connections until the next poll."""
-        if CURRENT_TRACKER.get() is not None:
-            return  # A job's session is never replaced while the job runs.
-        for connection in get_idle_pooled_connections():
-            if connection.alias not in self._must_keep_connection:
-                self._must_keep_connection[connection.alias] = holds_cursor_or_advisory_lock(connection)
-            if not self._must_keep_connection[connection.alias]:
-                connection.close()
 
     def _fetch_job_state_and_queue(self) -> tuple[str, str]:
         connection = connections[self._using]
+        # A session that the caller already has may have settings such as its tenant. A job's is never replaced.
+        is_borrowed = connection.connection is None and CURRENT_TRACKER.get() is None
         connection.ensure_connection()
         in_transaction = connection.in_atomic_block or not connection.get_autocommit()
         with connection.cursor() as cursor:
             cursor.execute(POLL_STATE_IN_TRANSACTION if in_transaction else POLL_STATE, {"id": self._job_id})
             row = cursor.fetchone()
+        if is_borrowed and connection in get_idle_pooled_connections():
+            connection.close()
         if row is None:
             raise TaskResultDoesNotExist(str(self._job_id))
         state, queue, *visibility = row

@@ -171,8 +171,13 @@ def pooled_connection(transactional_db: None) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_pooled_connection_is_free_between_polls(pooled_connection, is_async: bool) -> None:
+def test_returned_connection_stays_in_the_pool_between_polls(pooled_connection, is_async: bool) -> None:
     result = succeed.enqueue()
+    wait = async_to_sync(result.await_) if is_async else result.wait
+    pooled_connection.close()
+    with pytest.raises(TimeoutError):
+        wait(timeout=0.05)
+    assert pooled_connection.connection is None
 
     def finish_job() -> None:
         with pooled_connection.pool.connection(timeout=10) as other:
@@ -180,15 +185,18 @@ def test_pooled_connection_is_free_between_polls(pooled_connection, is_async: bo
 
     with ThreadPoolExecutor() as executor:
         executor.submit(finish_job)
-        (async_to_sync(result.await_) if is_async else result.wait)(timeout=10)
+        wait(timeout=10)
     assert result.cancelled
 
 
-@pytest.mark.parametrize("state", ["transaction", "iterator", "advisory lock"])
-def test_waiting_keeps_pooled_connection_that_is_in_use(pooled_connection, state: str) -> None:
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("state", ["setting", "transaction", "iterator", "advisory lock"])
+def test_waiting_keeps_the_callers_pooled_connection(pooled_connection, state: str, is_async: bool) -> None:
     result, _ = succeed.enqueue(), succeed.enqueue()
     with ExitStack() as stack:
-        if state == "transaction":
+        if state == "setting":
+            pooled_connection.cursor().execute("SET shop.tenant = 'acme'")
+        elif state == "transaction":
             stack.enter_context(transaction.atomic())
         elif state == "iterator":
             next(stack.enter_context(closing(Job.objects.iterator(chunk_size=1))))
@@ -196,5 +204,5 @@ def test_waiting_keeps_pooled_connection_that_is_in_use(pooled_connection, state
             pooled_connection.cursor().execute("SELECT pg_advisory_lock(1)")
         checkouts = pooled_connection.pool.get_stats()["requests_num"]
         with pytest.raises(TimeoutError):
-            result.wait(timeout=0.2)
+            (async_to_sync(result.await_) if is_async else result.wait)(timeout=0.05)
         assert pooled_connection.pool.get_stats()["requests_num"] == checkouts

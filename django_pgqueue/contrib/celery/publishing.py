@@ -137,9 +137,13 @@ def call_with_database(function: Callable[[], T], using: str) -> T:
     try:
         return function()
     except (OperationalError, InterfaceError) as error:
-        if connections[using].in_atomic_block:
+        connection = connections[using]
+        if connection.in_atomic_block:
             raise
-        connections[using].close()  # In a process such as `celery beat`, nothing else would ever reconnect.
+        # In a process such as `celery beat`, nothing else would ever reconnect. After an error such as a lock
+        # timeout, the caller keeps its session, which may have settings such as its tenant.
+        if connection.connection is not None and not connection.is_usable():
+            connection.close()
         raise ConnectionError(error) from error
     finally:
         # A broker needs no cleanup, so the caller may be a thread that never returns its connections to the pool.

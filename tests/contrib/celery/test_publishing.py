@@ -270,3 +270,21 @@ def test_rate_limit_holds_back_later_jobs(site: Site) -> None:
 
     (job,) = site.jobs(second)
     assert (job.state, job.limit_rate) == ("blocked", pytest.approx(1 / 3600))
+
+
+def test_caller_keeps_its_session_after_an_error_unless_the_session_is_lost(site: Site) -> None:
+    assert site.run("""
+        from contextlib import suppress
+
+        from django.db import connection
+        from django_pgqueue.contrib.celery.publishing import call_with_database
+
+        kept = []
+        for function in ("pg_cancel_backend", "pg_terminate_backend"):
+            cursor, session = connection.cursor(), connection.connection
+            with suppress(ConnectionError):
+                statement = f"SELECT {function}(pg_backend_pid()), pg_sleep(10)"
+                call_with_database(lambda: cursor.execute(statement), "default")
+            kept.append(connection.connection is session)
+        kept
+    """) == [True, False]

@@ -103,6 +103,11 @@ def test_view_returns_result_or_job_id(open_page, rf) -> None:
             assert examples.export_view(rf.post("/")).status_code == 202
         with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
             assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
+        result = echo.enqueue("2027-01")
+        run_jobs()
+        with patch.object(examples.connections, "close_all") as close_all:
+            assert examples.wait_without_connection(result).status == "SUCCESSFUL"
+        close_all.assert_called_once()
 
 
 def test_progress_bar_blocks_run(open_page) -> None:
