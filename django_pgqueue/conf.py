@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import django
-from django.conf import settings
+from django.conf import global_settings, settings
+from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
 SMTP_BACKEND_PATH = "django.core.mail.backends.smtp.EmailBackend"
+LOCMEM_BACKEND_PATH = "django.core.mail.backends.locmem.EmailBackend"
 _DURATIONS = {
     "lease": constants.LEASE,
     "heartbeat_interval": constants.HEARTBEAT_INTERVAL,
@@ -453,6 +456,51 @@ def _get_mailers() -> Mapping[str, Mapping[str, Any]] | None:
     return getattr(settings, "MAILERS", None) if django.VERSION >= (6, 1) else None
 
 
+def _get_email_backend_setting() -> str:
+    # Reading the setting is deprecated in Django 6.1. Changing the filters is not thread-safe, so do it only there.
+    with warnings.catch_warnings(action="ignore") if django.VERSION >= (6, 1) else nullcontext():
+        return getattr(settings, "EMAIL_BACKEND", SMTP_BACKEND_PATH)
+
+
+def _get_delivery_backend_path() -> str:
+    # The test runner replaces every mailer, but without MAILERS it replaces only EMAIL_BACKEND.
+    if hasattr(mail, "outbox") and _get_email_backend_setting() == LOCMEM_BACKEND_PATH:
+        return LOCMEM_BACKEND_PATH
+    return _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH)
+
+
+def is_addressed_to_admins(recipients: Sequence[str]) -> bool:
+    """Return whether these are exactly the recipients of `mail_admins()`."""
+    admins = (each[-1] if isinstance(each, list | tuple) else each for each in settings.ADMINS)
+    return set(map(str, recipients)) == set(map(str, admins))
+
+
+def get_test_email_settings() -> dict[str, Any]:
+    """Return the current email settings if a test may have changed them, for `apply_email_settings()`.
+
+    Every test runner creates `mail.outbox`, but so does any use of the in-memory backend. The outbox therefore
+    must not decide by itself where email goes.
+    """
+    if not hasattr(mail, "outbox"):
+        return {}
+    if (mailers := _get_mailers()) is not None:
+        return {"MAILERS": mailers}
+    names = [name for name in [*dir(global_settings), "EMAIL_FILE_PATH"] if name.startswith("EMAIL_")]
+    with warnings.catch_warnings(action="ignore"):  # These settings are deprecated in Django 6.1.
+        values = {name: getattr(settings, name) for name in names if hasattr(settings, name)}
+    return {**values, "EMAIL_DELIVERY_BACKEND": _get_delivery_backend_path()}
+
+
+def apply_email_settings(values: Mapping[str, Any]) -> None:
+    """Make a child process, which has loaded the settings again, send email as its parent does."""
+    for name, value in values.items():
+        if name == "EMAIL_DELIVERY_BACKEND":
+            settings.TASKS[get_email_task_backend()].setdefault("OPTIONS", {})[name] = value
+        else:
+            with warnings.catch_warnings(action="ignore"):
+                setattr(settings, name, value)
+
+
 def get_default_delivery_mailer() -> str | None:
     """Return the mailer for jobs that were enqueued before the project adopted MAILERS, or None without MAILERS."""
     mailers = _get_mailers()
@@ -474,10 +522,7 @@ def get_delivery_backend_class(using: str | None) -> Any:
             raise ImproperlyConfigured(
                 f"EMAIL_DELIVERY_BACKEND is not a top-level setting. Move it to TASKS[{alias!r}]['OPTIONS']."
             )
-        setting, path = (
-            "EMAIL_DELIVERY_BACKEND",
-            _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH),
-        )
+        setting, path = "EMAIL_DELIVERY_BACKEND", _get_delivery_backend_path()
     elif mailers and isinstance(using, str) and using in mailers:
         setting, path = f"MAILERS[{using!r}]", mailers[using].get("BACKEND", SMTP_BACKEND_PATH)
     else:
@@ -500,9 +545,8 @@ def get_delivery_backend_class(using: str | None) -> Any:
 def iter_queued_mailer_options() -> Iterator[Mapping[str, Any]]:
     """Yield the OPTIONS of each mailer that uses the queue's email backend. EMAIL_BACKEND counts as a mailer."""
     mailers = _get_mailers()
-    if mailers is None:  # Reading the setting is deprecated in Django 6.1.
-        with warnings.catch_warnings(action="ignore"):
-            mailers = {"default": {"BACKEND": getattr(settings, "EMAIL_BACKEND", SMTP_BACKEND_PATH)}}
+    if mailers is None:
+        mailers = {"default": {"BACKEND": _get_email_backend_setting()}}
     for params in mailers.values():
         try:
             backend_class = import_string(params.get("BACKEND") or SMTP_BACKEND_PATH)

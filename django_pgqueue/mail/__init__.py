@@ -149,7 +149,9 @@ def _choose_task(message: EmailMessage) -> PgTask[..., None] | None:
     """
     job = CURRENT_JOB.get()
     # A handler behind a QueueHandler runs on another thread, where only the subject identifies the task.
-    origin = f"{REPORTED_TASK.get()} {job and job.lease.task} {message.subject}"
+    # Other messages can have any subject, including text from a user.
+    subject = message.subject if conf.is_addressed_to_admins(message.recipients()) else ""
+    origin = f"{REPORTED_TASK.get()} {job and job.lease.task} {subject}"
     if EMAIL_REPORT_TASK in origin:
         return None
     return send_email_report if EMAIL_TASK in origin else send_email

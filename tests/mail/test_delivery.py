@@ -131,3 +131,14 @@ def test_reports_of_a_failed_email_do_not_loop(
     assert set(reports) == {("django_pgqueue.mail.send_email_report", "failed")}
     assert 3 <= len(reports) <= 4  # Django's own logger is the fourth source.
     assert not any(b"hunter2" in envelope.content for envelope in server.envelopes[1:])
+
+
+@pytest.mark.parametrize("path", ["django_pgqueue.mail.send_email", "django_pgqueue.mail.send_email_report"])
+@pytest.mark.parametrize("fields", [{"to": TO}, {"to": ["root@example.com"], "bcc": TO}])
+def test_subject_matters_only_in_a_report_to_admins(
+    queued: None, settings: Any, path: str, fields: dict[str, Any]
+) -> None:
+    settings.ADMINS = ["root@example.com"] if django.VERSION >= (6, 0) else [("Root", "root@example.com")]
+    mail.mail_admins("Job 1 (django_pgqueue.mail.send_email_report): failed", "")
+    assert mail.EmailMessage(f"Your ticket: {path} fails", **fields).send() == 1
+    assert Job.objects.get().task == "django_pgqueue.mail.send_email"

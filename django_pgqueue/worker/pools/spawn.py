@@ -14,15 +14,17 @@ import signal
 import socket
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from importlib import import_module
 from multiprocessing.context import SpawnProcess
 from multiprocessing.process import BaseProcess
+from typing import Any
 
 import django
 from django.utils.module_loading import import_string
 
+from ...conf import apply_email_settings
 from ...log import ConsoleLogLevels
 
 PR_SET_PDEATHSIG = 1  # prctl(2)
@@ -36,6 +38,7 @@ class ChildSettings:
     Attributes:
         worker: The worker's ID.
         database_names: The database name of each alias, which the test runner may have changed.
+        email_settings: The parent's email settings, if the test runner may have changed them.
         initializers: The dotted paths of the functions to call before `django.setup()`.
         modules: The project's modules that the parent has imported, for example during the system checks.
         log_levels: The parent's console log levels, if the project has not configured a log handler.
@@ -49,6 +52,7 @@ class ChildSettings:
     reporter_connection_name: str
     lease: timedelta
     database_names: dict[str, str]
+    email_settings: dict[str, Any] = field(default_factory=dict, repr=False)
     initializers: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     log_levels: ConsoleLogLevels | None = None
@@ -137,6 +141,7 @@ def _bootstrap_child(parent: int, sock: socket.socket, settings: ChildSettings) 
     for path in settings.initializers:
         import_string(path)()
     django.setup()
+    apply_email_settings(settings.email_settings)
     child = import_module("django_pgqueue.worker.pools.child")  # Imports models, so it must follow setup().
     child.main(sock, settings)
 

@@ -1,0 +1,123 @@
+"""A worker that a project's test starts sends no real email, and other workers lose none."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.mail.tools import HAS_MAILERS, LOCMEM, MailServer
+
+from .project import Project
+
+pytestmark = [pytest.mark.slow, pytest.mark.compat]
+
+TASKS = """
+    from django.core.mail import send_mail
+
+
+    @task(max_attempts=1)
+    def greet():
+        return send_mail("Hello", "Text", None, ["ada@example.com"])
+"""
+TESTS = """
+    from django.core.management import call_command
+    from django.test import TransactionTestCase, override_settings
+
+    from django_pgqueue.models import Job
+
+    from .settings import QUEUED_IN_MEMORY
+    from .tasks import greet
+
+
+    class WorkerTests(TransactionTestCase):
+        def test_no_email_is_sent(self):
+            for pool in ("threads", "processes"):
+                with override_settings(**QUEUED_IN_MEMORY):
+                    greet.call()  # This job outlives the override.
+                greet.enqueue()
+                self.run_worker(pool, jobs=2)
+                with override_settings(**QUEUED_IN_MEMORY):
+                    greet.enqueue()
+                    self.run_worker(pool, jobs=2)
+
+        def run_worker(self, pool, jobs):
+            call_command("runworker", batch=True, pool=pool, concurrency=1)
+            self.assertEqual([job.state for job in Job.objects.all()], ["done"] * jobs)
+            Job.objects.all().delete()
+"""
+
+
+@pytest.fixture
+def server(project: Project) -> Iterator[MailServer]:
+    """Make the project queue its email, and deliver it to a real server."""
+    server = MailServer()
+    server.start()
+    project.append("mysite/tasks.py", TASKS)
+    if HAS_MAILERS:
+        source = f"""
+            MAILERS = {{
+                "default": {{"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {{"using": "smtp"}}}},
+                "smtp": {{"OPTIONS": {{"host": "127.0.0.1", "port": {server.port}}}}},
+            }}
+            QUEUED_IN_MEMORY = {{"MAILERS": {{**MAILERS, "smtp": {{"BACKEND": "{LOCMEM}"}}}}}}
+        """
+    else:
+        source = f"""
+            EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = "django_pgqueue.mail.EmailBackend", "127.0.0.1", {server.port}
+            options = {{**TASKS["default"]["OPTIONS"], "EMAIL_DELIVERY_BACKEND": "{LOCMEM}"}}
+            QUEUED_IN_MEMORY = {{
+                "EMAIL_BACKEND": EMAIL_BACKEND,
+                "TASKS": {{"default": {{**TASKS["default"], "OPTIONS": options}}}},
+            }}
+        """
+    project.append("mysite/settings.py", source)
+    yield server
+    server.stop()
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("command", ["manage.py test --noinput", "-m pytest --ds mysite.settings"])
+def test_worker_in_a_test_sends_no_real_email(project: Project, server: MailServer, command: str) -> None:
+    project.append("mysite/test_worker.py", TESTS)
+    process = subprocess.run(
+        [sys.executable, *command.split()],
+        cwd=project.folder,
+        env=project.environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=90,
+    )
+    assert process.returncode == 0, process.stdout
+    assert "Ran 1 test" in process.stdout or "1 passed" in process.stdout
+    assert len(server.envelopes) == 0
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("preload", ["--no-preload", "--preload"])
+@pytest.mark.parametrize(
+    ("setup", "sent"),
+    [
+        ("django.core.mail.backends.locmem.EmailBackend(alias='other')", 1),
+        ("django.test.utils.setup_test_environment()", 0),
+    ],
+    ids=["only an outbox", "test environment"],
+)
+def test_children_send_email_as_their_parent_does(
+    project: Project, server: MailServer, setup: str, sent: int, preload: str
+) -> None:
+    if preload == "--preload" and sys.platform != "linux":
+        pytest.skip("--preload requires Linux")
+    project.manage("migrate", "django_pgqueue")
+    project.shell(f"""
+        import django.core.mail.backends.locmem, django.test.utils
+        from django.core.management import execute_from_command_line
+        from mysite.tasks import greet
+
+        {setup}
+        greet.enqueue()
+        execute_from_command_line("manage.py runworker --batch --pool processes -c1 {preload}".split())
+    """)
+    assert project.sql("SELECT state FROM django_pgqueue_job") == [("done",)] * (1 + sent)
+    assert len(server.envelopes) == sent
