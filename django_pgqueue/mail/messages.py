@@ -17,6 +17,8 @@ from email.message import Message, MIMEPart
 from email.mime.base import MIMEBase
 from email.utils import format_datetime
 from inspect import isfunction
+from os import PathLike, fsdecode
+from pathlib import Path
 from typing import Any
 
 import django
@@ -163,8 +165,12 @@ def _encode_attachment(attachment: Any) -> Any:
         rendered: Any = content.message()
         content = rendered if django.VERSION >= (6, 0) else rendered.as_bytes(linesep="\r\n")
     return [
-        _encode_part(value) if isinstance(value, Message) else _encode(value, "an attachment")
-        for value in (filename, content, mimetype)
+        # A path stays a path, because the delivering backend decides whether it accepts one.
+        {"path": _encode(fsdecode(filename))}
+        if isinstance(filename, PathLike)
+        else _encode(filename, "an attachment's name"),
+        _encode_part(content) if isinstance(content, Message) else _encode(content, "an attachment"),
+        _encode(mimetype, "an attachment's type"),
     ]
 
 
@@ -242,6 +248,8 @@ def _decode(stored: Any) -> Any:
     if "mime" in stored:
         data = _decode(stored["mime"]).encode(errors="surrogateescape")
         return email.message_from_bytes(data, policy=email.policy.default)
+    if "path" in stored:
+        return Path(_decode(stored["path"]))
     if "bytes" in stored:
         return b64decode(stored["bytes"])
     return b64decode(stored["text"]).decode(errors="surrogatepass")

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from email.message import MIMEPart
 from email.mime.application import MIMEApplication
 from email.mime.image import MIMEImage
+from pathlib import Path
 from typing import Any
 
 import django
@@ -288,6 +289,24 @@ def test_delivery_backend_as_a_top_level_setting_is_reported() -> None:
         assert "not a top-level setting" in get_email_errors()[0]
         with pytest.raises(ImproperlyConfigured, match="not a top-level setting"):
             mail.send_mail("Hi", "", None, TO)
+
+
+def test_path_as_file_name_reaches_a_backend_that_accepts_it(configure: Any) -> None:
+    configure("anymail.backends.test.EmailBackend")
+    message = EmailMessage(to=TO, attachments=[(Path("2027/größe.pdf"), BINARY, "application/pdf")])
+    send_directly(copy.deepcopy(message))
+    direct = mail.outbox.pop()
+    assert deliver(message).attachments == direct.attachments
+
+
+def test_path_as_file_name_raises_the_error_of_djangos_backend(queued: None) -> None:
+    message = EmailMessage(to=TO, attachments=[(Path("a.pdf"), BINARY, "application/pdf")])
+    with pytest.raises((AttributeError, TypeError)) as direct:
+        send_directly(message)
+    with pytest.raises(direct.type) as enqueued:
+        message.send()
+    assert repr(enqueued.value) == repr(direct.value)
+    assert not Job.objects.exists()
 
 
 @pytest.mark.skipif(not HAS_MAILERS, reason="needs MAILERS")
