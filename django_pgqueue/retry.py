@@ -99,12 +99,13 @@ def get_next_retry_delay(
     policies: Sequence[RetryPolicy | None],
     no_retry_on: tuple[type[BaseException], ...] = (),
     may_call: bool = True,
+    on_error: Callable[[BaseException], None] = lambda error: None,
 ) -> timedelta | None:
     """Return the delay before a failed job is retried, or None if it must not be retried.
 
     The delay comes from the first retry policy in `policies` that matches the exception. Policies that are
     functions are used only if `may_call` is true. If a policy raises an error or returns an invalid value,
-    the default backoff is used.
+    `on_error` is called with an exception that describes the mistake, and the default backoff is used.
     """
     if attempt >= max_attempts:
         return None
@@ -126,12 +127,18 @@ def get_next_retry_delay(
             DEFAULT_BACKOFF,
         )
         if isinstance(policy, Backoff):
-            return policy.delay(attempt)
-        delay = policy(attempt, exception) if policy is not None else None
+            delay: object = policy.delay(attempt)
+        else:
+            delay = policy(attempt, exception) if policy is not None else None
         if delay is None:
             return DEFAULT_BACKOFF.delay(attempt) if is_explicit_retry else None
+        if not isinstance(delay, timedelta):
+            raise TypeError(
+                f"backoff must return a datetime.timedelta or None, not {delay!r:.100}. Use timedelta(seconds=…)."
+            )
         return _clamp_delay(delay)
-    except BaseException:  # A user-defined policy can raise anything.
+    except BaseException as error:  # A user-defined policy can raise anything.
+        on_error(error)
         return DEFAULT_BACKOFF.delay(attempt)
 
 

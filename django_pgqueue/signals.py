@@ -60,10 +60,18 @@ def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
     """Send a signal, suppressing any exception from a receiver or a log handler."""
 
     def send() -> None:
-        with suppress(BaseException):  # send_robust() does not catch SystemExit.
+        with suppress(BaseException):
             task = getattr(named.get("task_result"), "task", None)
             with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
-                _log_receiver_errors(signal.send_robust(sender, **named))
+                try:
+                    _log_receiver_errors(signal.send_robust(sender, **named))
+                except BaseException as error:  # send_robust() does not catch SystemExit, for example.
+                    logger.error(
+                        "A signal receiver raised %s, so the remaining receivers were skipped",
+                        type(error).__name__,
+                        exc_info=error,
+                        extra=log_extra("receiver_failed"),
+                    )
 
     (SIGNAL_DISPATCHER.get() or _send_signal_immediately)(send)
 

@@ -96,3 +96,9 @@ def test_console_logging_keeps_level_that_project_has_configured(monkeypatch) ->
     enable_console_logging(ConsoleLogLevels(logging.INFO, logging.INFO))
     assert logger.logger.handlers
     assert (logger.logger.level, jobs_logger.logger.level) == (logging.ERROR, logging.ERROR)
+
+
+def test_error_in_a_log_filter_is_printed(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(logger.logger, "filters", [lambda record: record.request])
+    logger.error("Something happened")
+    assert "no attribute 'request'" in capsys.readouterr().err

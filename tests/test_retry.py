@@ -6,15 +6,18 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.exceptions import DoNotRetry, InvalidPayload, JobCrashed, JobTimeout, Retry
+from django_pgqueue.models import Job
 from django_pgqueue.retry import (
     DEFAULT_BACKOFF,
     Backoff,
     get_next_retry_delay,
     remove_callables_from_retry_policy,
 )
+from django_pgqueue.testing import run_jobs
 
 SECOND = timedelta(seconds=1)
 NO_JITTER = Backoff(base=SECOND, cap=timedelta(hours=1), factor=2, jitter=0)
@@ -288,3 +291,39 @@ def test_default_retry_delay_grows_from_five_seconds_to_one_hour(policy):
             <= get_retry_delay(policy, attempt=attempt, max_attempts=6).total_seconds()
             <= seconds
         )
+
+
+class NumericBackoff(Backoff):
+    def delay(self, attempt, **kwargs):
+        return 3600
+
+
+@task(
+    backoff={
+        KeyError: lambda attempt, error: 3600,
+        ValueError: lambda attempt, error: error.seconds,
+        JobCrashed: NumericBackoff(),  # The process pool's parent applies only a Backoff.
+    }
+)
+def fail_with(name):
+    raise {"key": KeyError, "value": ValueError, "crash": JobCrashed}[name]("wrong")
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("name", "mistake"),
+    [
+        ("key", "must return a datetime.timedelta or None, not 3600. Use timedelta(seconds=…)."),
+        ("value", "AttributeError: 'ValueError' object has no attribute 'seconds'"),
+        ("crash", "not 3600"),
+    ],
+)
+def test_broken_policy_is_logged_with_the_job_and_the_mistake(caplog, name, mistake):
+    result = fail_with.enqueue(name)
+    assert run_jobs().retried
+    (record,) = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert record.event == "backoff_failed"
+    assert record.getMessage().startswith(f"Job {result.id} ({fail_with.module_path}): using the default")
+    assert mistake in record.getMessage()
+    job = Job.objects.get()
+    assert job.run_after - job.last_attempted_at < timedelta(minutes=30)

@@ -11,7 +11,7 @@ from django_pgqueue import compat, signals
 from django_pgqueue.signals import send_signal
 
 
-def test_system_exit_in_receiver_is_suppressed() -> None:
+def test_system_exit_in_receiver_is_suppressed_and_logged(caplog) -> None:
     signal = Signal()
 
     def exiting_receiver(sender: object, **kwargs: object) -> None:
@@ -19,6 +19,8 @@ def test_system_exit_in_receiver_is_suppressed() -> None:
 
     signal.connect(exiting_receiver)
     send_signal(signal, None)
+    (record,) = caplog.records
+    assert (record.event, record.exc_info[0]) == ("receiver_failed", SystemExit)
 
 
 @pytest.mark.parametrize(
