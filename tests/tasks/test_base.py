@@ -131,6 +131,12 @@ def test_unknown_option_is_a_type_error() -> None:
         task(run_after=datetime.now(UTC))
 
 
+@pytest.mark.parametrize("name", ["run_in", "overridden", "extended_types", "headers", "func"])
+def test_internal_field_is_not_an_option(name: str) -> None:
+    with pytest.raises(TypeError, match=f"@task has no option {name};"):
+        task(**{name: None})
+
+
 def test_unsuitable_function_cannot_be_declared_as_a_task() -> None:
     with pytest.raises(InvalidTask, match="module level"):
         task(lambda: None)
