@@ -65,7 +65,7 @@ class LimitState(models.Model):
         ]
 
     def __str__(self) -> str:
-        return self.key
+        return str(self.key)
 
     @property
     def has_overrides(self) -> bool:

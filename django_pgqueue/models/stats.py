@@ -48,7 +48,8 @@ class JobStats(models.Model):
         verbose_name_plural = _("job statistics")
 
     def __str__(self) -> str:
-        return f"{self.minute:%Y-%m-%d %H:%M} {self.queue} {self.task}"
+        minute = self.minute and f"{self.minute:%Y-%m-%d %H:%M}"  # Deleting a row clears its primary key.
+        return f"{minute} {self.queue} {self.task}"
 
 
 class StatsFlush(models.Model):

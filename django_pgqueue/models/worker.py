@@ -50,4 +50,4 @@ class Worker(models.Model):
         permissions = [("drain_worker", "Can drain worker")]
 
     def __str__(self) -> str:
-        return self.pk
+        return str(self.pk)
