@@ -495,7 +495,8 @@ def apply_email_settings(values: Mapping[str, Any]) -> None:
     """Make a child process, which has loaded the settings again, send email as its parent does."""
     for name, value in values.items():
         if name == "EMAIL_DELIVERY_BACKEND":
-            settings.TASKS[get_email_task_backend()].setdefault("OPTIONS", {})[name] = value
+            params: dict[str, Any] = settings.TASKS[get_email_task_backend()]
+            params["OPTIONS"] = {**params.get("OPTIONS", {}), name: value}
         else:
             with warnings.catch_warnings(action="ignore"):
                 setattr(settings, name, value)
