@@ -60,7 +60,8 @@ class ClaimSize:
         free_slots: How many jobs can start immediately. Defaults to `limit`. Beyond this number, the claim stops
             before the first job on its last attempt, because a crash would fail that job without running it.
             It also stops before a rate-limited job, because such jobs could accumulate and then start together,
-            and before a job that needs isolation.
+            before a job that can expire, because a crash would let it start late, and before a job that needs
+            isolation.
         prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
         max_isolated: The maximum number of jobs that need isolation, because they may be crashing their workers.
             By default, they are claimed like other jobs.
@@ -224,9 +225,12 @@ def _compile_candidates(jobs: QuerySet[Job]) -> str:
     LATERAL scans the index pgqueue_job_ready once per queue. The caller must use the result as a MATERIALIZED query.
     Otherwise, a plan based on stale statistics can repeat the scan and exceed the limit.
     """
-    rows = jobs.values("id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "payload")
+    rows = jobs.values(
+        "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
+    )
     return f"""
-        SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation AS needs_slot,
+        SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation
+                   OR expires_at IS NOT NULL AS needs_slot,
                needs_isolation, row_number() OVER () AS number
         FROM (
             SELECT job.*

@@ -377,3 +377,10 @@ def test_job_that_needs_isolation_is_not_prefetched():
     healthy, suspect, _ = new_job(), new_job(needs_isolation=True), new_job()
     assert claimed_ids(size=ClaimSize(limit=3, free_slots=0, max_isolated=1)) == [healthy]
     assert claimed_ids(size=ClaimSize(limit=1, free_slots=1, max_isolated=1)) == [suspect]
+
+
+def test_job_that_can_expire_is_not_prefetched():
+    """If its worker were killed, the job would be reclaimed and start, however late."""
+    plain, expiring, _ = new_job(), int(succeed.using(expires=timedelta(hours=1)).enqueue().id), new_job()
+    assert claimed_ids(size=ClaimSize(limit=3, free_slots=0)) == [plain]
+    assert claimed_ids(size=ClaimSize(limit=1, free_slots=1)) == [expiring]

@@ -241,13 +241,14 @@ class JobClaimer:
     def requires_free_slot(self, lease: Lease) -> bool:
         """Return whether the job may be claimed only when the worker can start it immediately.
 
-        This applies to a job's last attempt, to rate-limited jobs, to jobs that need isolation, and to jobs in a queue
-        with a concurrency limit.
+        This applies to a job's last attempt, to rate-limited jobs, to jobs that need isolation or can expire, and to
+        jobs in a queue with a concurrency limit.
         """
         return (
             lease.is_last_attempt
             or lease.has_rate_limit
             or lease.needs_isolation
+            or lease.expires_in is not None
             or lease.queue in self.concurrency_limited_queues
         )
 
