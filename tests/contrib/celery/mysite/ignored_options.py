@@ -18,6 +18,11 @@ def use_custom_request():
     pass
 
 
+@shared_task(throws=[LookupError])
+def expect_list():
+    raise LookupError
+
+
 class Singleton(Task):
     __module__ = "celery_singleton.singleton"
 

@@ -301,6 +301,42 @@ def call_writer_and_fail(key):
     raise LookupError("no such order")
 
 
+# Expected errors.
+
+
+class SoldOut(Exception):
+    pass
+
+
+class SeatTaken(SoldOut):
+    """Celery cannot unpickle this, so it passes a substitute to the task's hooks."""
+
+    def __init__(self, row, seat):
+        super().__init__(f"{row}{seat}")
+
+
+def sell(key, error="SoldOut"):
+    note(key, "started")
+    Row.objects.create(key=key)
+    raise {"SoldOut": SoldOut(), "SeatTaken": SeatTaken("A", 1), "Reject": Reject()}.get(error, KeyError())
+
+
+for name, options in {
+    "tuple": {"throws": (OSError, SoldOut)},
+    "class": {"throws": SoldOut, "acks_late": True},
+    "subclass": {"throws": SeatTaken},
+    "anything": {"throws": Exception},
+    "none": {"throws": None},
+    "retry": {"throws": SoldOut, "autoretry_for": [SoldOut], "max_retries": 1, "default_retry_delay": 0},
+}.items():
+    shared_task(name=f"sell_{name}", transactional=True, **options)(sell)
+
+
+@shared_task(throws=Exception)
+def return_unserializable():
+    return object()
+
+
 # Time limits.
 
 
