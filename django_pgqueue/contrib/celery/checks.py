@@ -18,13 +18,32 @@ from .arguments import select_declared_arguments
 from .conf import TRANSPORT_PATH, URL_SCHEME, get_app, get_app_name, get_backend
 
 USE_ADMIN = "Use the admin, `manage.py pgqueue status` or `runworker --metrics-port` instead of Flower."
-# Settings that have no effect if they are true, and their replacements.
+USE_LOGGING = "Give the `celery` logger a handler and a formatter in Django's LOGGING setting."
+USE_SIGNALS = "Move the class's code to receivers of Celery's signals, such as worker_init."
+# Settings that have no effect if they are true and not at their default, and their replacements.
 IGNORED_SETTINGS = {
     "worker_send_task_events": USE_ADMIN,
     "task_send_sent_event": USE_ADMIN,
     "worker_direct": "Give the worker its own queue with `runworker -Q`.",
     "worker_deduplicate_successful_tasks": "Remove it. A job that has completed never runs again.",
     "worker_state_db": "Remove it. Revocations are stored in the database.",
+    "worker_soft_shutdown_timeout": "Use `runworker --shutdown-timeout`.",
+    "worker_pool_start_method": "Use `runworker --no-preload`, which starts each child in a new interpreter.",
+    "worker_disable_prefetch": "Use `runworker --prefetch 0`.",
+    "worker_autoscaler": "Remove it, and start more or fewer workers instead.",
+    "worker_agent": USE_SIGNALS,
+    "worker_consumer": USE_SIGNALS,
+    "worker_timer": USE_SIGNALS,
+    "worker_log_color": USE_LOGGING,
+    "worker_log_datefmt": USE_LOGGING,
+    "worker_task_log_datefmt": USE_LOGGING,
+    "worker_redirect_stdouts_level": "Use a logger instead of print(), whose output is not redirected.",
+}
+SETTING_DEFAULTS = {
+    "worker_pool_start_method": "fork",
+    "worker_autoscaler": "celery.worker.autoscale:Autoscaler",
+    "worker_consumer": "celery.worker.consumer:Consumer",
+    "worker_redirect_stdouts_level": "WARNING",
 }
 # Task options that have no effect with this value, and their replacements.
 IGNORED_TASK_OPTIONS = {
@@ -133,7 +152,15 @@ def _is_database_backend(name: object) -> bool:
 
 def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
     conf = app.conf
-    features = {f"The setting {name}": hint for name, hint in IGNORED_SETTINGS.items() if conf.get(name)}
+    features = {
+        f"The setting {name}": hint
+        for name, hint in IGNORED_SETTINGS.items()
+        if conf.get(name) and conf.get(name) != SETTING_DEFAULTS.get(name)
+    }
+    if not conf.worker_enable_remote_control:
+        features["Turning off worker_enable_remote_control"] = (
+            "Remove the setting. Commands such as revoke() use the queue's tables, so they always work."
+        )
     if conf.worker_pool not in ("prefork", "processes", "threads", "solo"):
         features[f"The worker_pool {conf.worker_pool!r}"] = (
             "Use `runworker --pool threads` with a high --concurrency."
@@ -173,6 +200,13 @@ def find_unsupported_options(app: Any) -> Iterator[str]:
             if getattr(celery_task, option, None) is value:
                 yield f"The Celery task {name} has {option}={value}, which has no effect. {hint}"
                 break
+        try:
+            isinstance(None, celery_task.throws or ())
+        except TypeError:
+            yield (
+                f"The Celery task {name} has throws={celery_task.throws!r}, which makes Celery raise TypeError when"
+                " the task fails. Use an exception class or a tuple of them."
+            )
         try:
             select_declared_arguments(celery_task, ())
         except InvalidTask as error:

@@ -93,6 +93,7 @@ def test_worker_sends_celerys_signals_and_waits_for_running_jobs(
         "has a custom Request",
         "contains 'crad'",
         "takes a lock",
+        "has throws=[<class 'LookupError'>]",
         "changed the worker's queues",
     ):
         assert worker.output.count(warning) == 1, worker.output
