@@ -15,13 +15,15 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from django_pgqueue import PgQueueInstrumentor, chain, operations, step, task
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
+from django_pgqueue.policies.limits import unblock_jobs, update_limit_settings_from_jobs
 from django_pgqueue.redaction import REDACTED
 from django_pgqueue.signals import completion_rejected
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject import consumer
+from testproject.lab.queue_invariants import find_violations
 from testproject.shop.models import Receipt
-from tests.support.tools import claim_one, expire
+from tests.support.tools import claim_one
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -58,6 +60,27 @@ def test_task_alias_example_runs_job_enqueued_under_old_import_path(open_page) -
         assert Job.objects.get(pk=leftover.pk).state == "cancelled"
 
 
+def test_named_limit_example_keeps_the_key_of_a_renamed_task(open_page) -> None:
+    with open_page("docs/howto/deployment.md") as page:
+        examples = page.run(through="aliases=")
+        exec("def import_orders(tenant_id): ...", vars(examples))
+        examples.import_orders = task(limit="tenant-{tenant_id}", concurrency=2)(examples.import_orders)
+        examples.import_orders.enqueue_many([(7,), (7,)])
+        del examples.import_orders
+        page.run(through="def import_sales")
+        examples.import_sales.enqueue_many([(7,), (7,)])
+
+        keys = list(Job.objects.values_list("limit_key", flat=True).distinct())
+        update_limit_settings_from_jobs(keys, using="default")
+        with transaction.atomic():
+            unblock_jobs(keys, using="default")
+
+        assert keys == ["shop.tasks.import_orders:tenant-7"]
+        states = Job.objects.order_by("pk").values_list("state", flat=True)
+        assert list(states) == ["ready", "ready", "blocked", "blocked"]
+        assert len(run_jobs(until_idle=True).done) == 4
+
+
 @pytest.mark.slow
 @pytest.mark.compat
 def test_staging_example_keeps_all_copied_jobs_from_running(open_page) -> None:
@@ -69,8 +92,8 @@ def test_staging_example_keeps_all_copied_jobs_from_running(open_page) -> None:
         claim_one("production")
         noop.enqueue()
         noop.using(run_after=timedelta(milliseconds=1)).enqueue()
-        page.run(through="jobs cancel --all")
-    expire(*Job.objects.filter(state="running").values_list("pk", flat=True))
+        page.run(through="UPDATE django_pgqueue_job")
+    assert find_violations() == {}
     run_worker()
     assert list(Job.objects.order_by("pk").values_list("state", "generation")) == [
         ("cancelled", generation) for generation in (1, 0, 1, 0, 0)
