@@ -90,8 +90,8 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
     if not _uses_transport(app):
         yield Warning(
             f"The Celery app {app.main!r} does not send its tasks to django_pgqueue.",
-            hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r}. If this is the wrong app, set CELERY_APP to the"
-            " value that you pass to `celery --app`.",
+            hint=f"Set CELERY_BROKER_TRANSPORT = {TRANSPORT_PATH!r} and CELERY_BROKER_URL = '{URL_SCHEME}://'."
+            " If this is the wrong app, set CELERY_APP to the value that you pass to `celery --app`.",
             id="django_pgqueue.W031",
         )
     if not get_app_name() and len(names := internals.list_app_names()) > 1:

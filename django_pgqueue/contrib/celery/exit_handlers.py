@@ -23,13 +23,13 @@ OPENTELEMETRY_PROVIDERS = (
 def replace_exit_handlers() -> None:
     """Forget this process's exit handlers, and register ones that flush its buffers. The last one runs first."""
     atexit._clear()
+    for module_names, getter in OPENTELEMETRY_PROVIDERS:  # An unreachable collector can block until the kill.
+        atexit.register(_flush_opentelemetry, module_names, getter)
+    atexit.register(_flush_sentry)
     # The standard library registers these three only once, but they also serve the objects that a child creates.
     atexit.register(multiprocessing.util._exit_function)  # type: ignore[attr-defined]
     atexit.register(logging.shutdown)
     atexit.register(_run_finalizers)
-    for module_names, getter in OPENTELEMETRY_PROVIDERS:
-        atexit.register(_flush_opentelemetry, module_names, getter)
-    atexit.register(_flush_sentry)
 
 
 def _run_finalizers() -> None:

@@ -147,8 +147,9 @@ class Channel(virtual.Channel):
 class Transport(virtual.Transport):
     """The kombu transport that stores Celery's messages as jobs.
 
-    Select it with `CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"`. Its only transport option is
-    `lowest_priority_first`, which makes 0 the most urgent priority, as it is on Redis.
+    Select it with `CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"` and
+    `CELERY_BROKER_URL = "pgqueue://"`. Its only transport option is `lowest_priority_first`, which makes 0 the most
+    urgent priority, as it is on Redis.
     """
 
     Channel = Channel

@@ -260,7 +260,7 @@ def _reopen_rotating_logs() -> None:
         if stream := handler.setStream(None):  # type: ignore[arg-type]  # The next record opens the file.
             stream.close()
         if isinstance(handler, logging.handlers.TimedRotatingFileHandler):
-            started_at = time.time()
             with suppress(OSError):  # The file does not exist yet.
-                started_at = os.path.getmtime(handler.baseFilename)
-            handler.rolloverAt = handler.computeRollover(int(started_at))
+                # A process that wrote to the file after a deadline has rotated it.
+                while handler.rolloverAt <= os.path.getmtime(handler.baseFilename):
+                    handler.rolloverAt = handler.computeRollover(handler.rolloverAt + 1)

@@ -1,7 +1,8 @@
-"""The forked children of a Celery project behave as those of Celery's prefork worker, which runs the same tests."""
+"""The forked children of a Celery project behave as those of Celery's prefork worker, which runs some of the tests."""
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from textwrap import dedent
@@ -173,14 +174,14 @@ def test_child_flushes_logging_sentry_and_opentelemetry(run: Run) -> None:
             return "ran"
     """
     notes = run(OURS, source, count=1, notes_per_task=6)
-    assert notes == ["ran", "sentry", "TracerProvider", "MeterProvider", "LoggerProvider", "logging"]
+    assert notes == ["ran", "logging", "sentry", "TracerProvider", "MeterProvider", "LoggerProvider"]
 
 
 def test_new_child_continues_the_current_log_file(run: Run, project: Project) -> None:
     """Celery's children do so only if the main process writes to the same file, and so has rotated it too."""
     project.append("size.log", "x" * 90 + "\n")
     project.append("time.log", "long ago\n")
-    os.utime(project.folder / "time.log", (0, 0))
+    os.utime(project.folder / "time.log", (0, time.time() - 2 * 3600))
     project.append(
         "mysite/settings.py",
         """
@@ -207,6 +208,21 @@ def test_new_child_continues_the_current_log_file(run: Run, project: Project) ->
     run(OURS, source)
     for name in ("size.log", "time.log"):
         assert read_lines(project.folder / name) == [f"a line of task {number}" for number in range(3)]
+
+
+def test_log_file_that_each_child_writes_to_is_still_rotated_on_time(run: Run, project: Project) -> None:
+    source = """
+        @signals.worker_init.connect
+        def add_handler(**kwargs):
+            global handler, deadline
+            handler = logging.handlers.TimedRotatingFileHandler("time.log", when="H")
+            deadline = handler.rolloverAt
+
+        def probe(number):
+            os.utime("time.log", (0, deadline - 60))  # As if this child had logged shortly before the deadline.
+            return handler.rolloverAt - deadline
+    """
+    assert run(OURS, source) == ["0"] * 3
 
 
 @both_workers
