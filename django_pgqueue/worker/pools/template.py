@@ -253,8 +253,8 @@ def _reopen_rotating_logs() -> None:
     """Continue the current log files. The inherited ones may be full or old, so each new child would rotate again."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     handlers = {handler for each in loggers if isinstance(each, logging.Logger) for handler in each.handlers}
-    handlers |= {each.target for each in handlers if isinstance(each, logging.handlers.MemoryHandler)}
-    for handler in handlers:
+    targets = {each.target for each in handlers if isinstance(each, logging.handlers.MemoryHandler)}
+    for handler in handlers | targets:
         if not isinstance(handler, logging.handlers.BaseRotatingHandler) or handler.mode != "a":
             continue
         if stream := handler.setStream(None):  # type: ignore[arg-type]  # The next record opens the file.
