@@ -51,18 +51,28 @@ def is_secret(name: str) -> bool:
 def redact_secrets(value: Any) -> Any:
     """Return a copy of `value` that hides the values of keys such as "token", and secrets in URLs.
 
-    Nested values are included.
+    Nested values are included, and so are URLs that are keys.
     """
     if isinstance(value, dict):
-        return {
-            name: REDACTED if item not in (None, "") and is_secret(name) else redact_secrets(item)
-            for name, item in value.items()
-        }
+        return _redact_dict(value)
     if isinstance(value, list):
         return [redact_secrets(item) for item in value]
     if isinstance(value, str) and ("://" in value or "?" in value or "#" in value):
         return _redact_url_parameters(URL_CREDENTIALS_RE.sub(f"{REDACTED}@", value))
     return value
+
+
+def _redact_dict(value: dict[str, Any]) -> dict[str, Any]:
+    result: dict[str, Any] = {}
+    last_numbers: dict[str, int] = {}
+    for name, item in value.items():
+        key = redacted_name = redact_secrets(name)
+        # URLs that differ only in a secret are numbered, so that no entry replaces another.
+        while redacted_name != name and (key in result or key in value):
+            number = last_numbers[redacted_name] = last_numbers.get(redacted_name, 1) + 1
+            key = f"{redacted_name} ({number})"
+        result[key] = REDACTED if item not in (None, "") and is_secret(name) else redact_secrets(item)
+    return result
 
 
 def _redact_url_parameters(text: str) -> str:

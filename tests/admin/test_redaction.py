@@ -1,14 +1,20 @@
 """Tests for detecting and redacting secrets in the admin."""
 
+import json
 import time
 from collections.abc import Callable
 
 import pytest
 from django.contrib import admin
+from django.core.management import CommandError
 from django.test import Client
+from django.urls import reverse
 
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
+from tests.admin.conftest import JOBS
+from tests.admin.test_job_list import find
+from tests.admin.test_job_selection import run_command
 
 SECRET_NAMES = """
 password passwd db_pass userPassword PASSWORDS pwd passphrase api_key apiKey X-API-Key APIKey apikey
@@ -72,6 +78,32 @@ def test_passwords_in_urls_are_redacted() -> None:
 )
 def test_secret_url_parameters_are_redacted(url: str) -> None:
     assert redact_secrets(url.replace("{}", "hunter/2==")) == url.replace("{}", REDACTED)
+
+
+def test_url_keys_are_redacted_without_losing_an_entry() -> None:
+    hidden = f"https://{REDACTED}@a/"
+    redacted = redact_secrets({"https://x@a/": 1, "https://y@a/": 2, f"{hidden} (2)": 3, "https://z@a/": 4})
+    assert redacted == {hidden: 1, f"{hidden} (3)": 2, f"{hidden} (2)": 3, f"{hidden} (4)": 4}
+    assert redact_secrets(redacted) == redacted
+
+
+@pytest.mark.django_db
+def test_secret_in_url_key_is_neither_shown_nor_matched(superuser_client: Client) -> None:
+    hooks = {"https://a/?sig=hunter2": "first", "https://a/?sig=hunter3": "second"}
+    call = {"args": [], "kwargs": {"hooks": hooks}}
+    job = Job.objects.create(task="t", payload=call, headers=hooks, result=hooks)
+    schedule = Schedule.objects.create(name="s", task="t", rule="0 3 * * *", arguments=call)
+    urls = [f"{JOBS}{job.pk}/change/", f"/admin/django_pgqueue/schedule/{schedule.pk}/change/"]
+    for column in ("payload", "headers", "result"):
+        urls.append(reverse("admin:django_pgqueue_job_download", args=[job.pk, column]))
+    texts = [superuser_client.get(url).text for url in urls]
+    for text in (*texts, run_command("list", "--payload")[0], run_command("list", "--payload", "--json")[0]):
+        assert "hunter" not in text and "first" in text and "second" in text
+    assert "hunter" not in superuser_client.get(JOBS).text
+    assert find(superuser_client, "second") == [job.pk]
+    assert find(superuser_client, "hunter2") == []
+    with pytest.raises(CommandError, match="redacted"):
+        run_command("list", f"--where=hooks={json.dumps(hooks)}")
 
 
 @pytest.mark.slow
