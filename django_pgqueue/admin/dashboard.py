@@ -184,7 +184,9 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
 def _build_longest_wait_card(data: Overview) -> SummaryCard:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
     if not waits:
-        return SummaryCard(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=_("no job is due"), url="")
+        has_timed_out = any(queue.status.has_count_timed_out for queue in data.queues)
+        note = _("counting timed out") if has_timed_out else _("no job is due")
+        return SummaryCard(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=note, url="")
     age, queue = max(waits, key=lambda pair: pair[0])
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
     return SummaryCard(

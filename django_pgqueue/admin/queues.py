@@ -50,6 +50,7 @@ BADGE_VARIANTS = {
     QueueHealth.BEHIND: "attention",
     QueueHealth.STUCK: "failed",
     QueueHealth.UNSERVED: "failed",
+    QueueHealth.UNKNOWN: "cancelled",
 }
 
 

@@ -24,7 +24,7 @@ def serialize_queue(queue: QueueOverview) -> dict[str, Any]:
     return {
         **select_attributes(queue, ["name", "health", "reason", "served_by"]),
         **select_attributes(queue.status, ["is_paused", "paused_at", "paused_by", "resume_at"]),
-        **select_attributes(queue.status, ["concurrency", *counts, "capped_counts", "oldest_due_age"]),
+        **select_attributes(queue.status, ["concurrency", *counts, "has_count_timed_out", "oldest_due_age"]),
         "done_per_minute": queue.five_minutes.per_minute,
         "failure_rate": queue.hour.failure_rate,
     }

@@ -1,7 +1,7 @@
 """Count jobs for the admin, the management commands and the metrics, so that they all agree.
 
-A count by queue, task or limit key reads all the jobs in a state, and applies the cap to each group afterwards.
-If it stopped early, a large backlog would hide the small groups behind it. Workers never run these queries.
+A count by queue, task or limit key reads all the jobs in a state, and is exact. If it stopped early, a large backlog
+would hide the small groups behind it. Workers never run these queries.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ..jobs.claim import get_queues_with_ready_jobs
 from ..models import Job
 from ..models.querysets import Negated
 
-# Counts are exact up to this number.
+# The counts that may stop early, such as those of the admin's lists, are exact up to this number.
 MAX_COUNT = 100_000
 # This leaves a health check or a scrape, which has five seconds, time to finish without exact counts.
 COUNT_TIMEOUT = timedelta(seconds=2)
@@ -63,20 +63,26 @@ class CappedCount:
     """A number of rows. As text, it is "4,850", "100,000+" or "unknown".
 
     Attributes:
-        value: The number, or None if counting timed out. Above MAX_COUNT, it is a lower bound.
-        is_partial: Whether only some rows were counted, so that a smaller value is a lower bound too.
+        value: The number, or None if counting timed out.
+        is_partial: Whether only some rows were counted, so that the value is a lower bound.
     """
 
     value: int | None
     is_partial: bool = False
 
+    @classmethod
+    def from_limited_count(cls, count: int) -> CappedCount:
+        """Return the result of a query that stops counting at one more than MAX_COUNT."""
+        return cls(min(count, MAX_COUNT), is_partial=count > MAX_COUNT)
+
     def __str__(self) -> str:
         if self.value is None:
             return _("unknown")
-        shown = min(self.value, MAX_COUNT)
         # Commands deactivate translation, which leaves no locale to group the digits.
-        number = number_format(shown, use_l10n=True, force_grouping=True) if get_language() else f"{shown:,}"
-        return f"{number}+" if self.is_partial or self.value > MAX_COUNT else number
+        number = f"{self.value:,}"
+        if get_language():
+            number = number_format(self.value, use_l10n=True, force_grouping=True)
+        return f"{number}+" if self.is_partial else number
 
 
 def count_rows(rows: QuerySet[Any]) -> int:
@@ -112,7 +118,7 @@ class GroupedCounts:
     """The result of counting named sets of jobs in one statement, grouped by a column such as the queue.
 
     Attributes:
-        counts: The number of jobs by the column's value and the set's name, up to one more than MAX_COUNT.
+        counts: The number of jobs by the column's value and the set's name.
         delays: The longest delay of the expired and of the overdue jobs, with the same two keys.
     """
 
@@ -132,7 +138,7 @@ def _count_by(column: str, job_sets: Iterable[tuple[str, QuerySet[Any]]]) -> Gro
     )
     result = GroupedCounts(defaultdict(Counter), {})
     for group, name, count, delay in first.union(*others, all=True):
-        result.counts[group][name] = min(result.counts[group][name] + count, MAX_COUNT + 1)
+        result.counts[group][name] += count
         result.delays[group, name] = delay
     return result
 
@@ -170,7 +176,7 @@ def count_backlog_by_task(*, using: str) -> dict[str, Counter[str]]:
     )
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for task, state, count in jobs.order_by().values_list("task", "state").annotate(count=Count("*")):
-        counts[task][state] = min(count, MAX_COUNT + 1)
+        counts[task][state] = count
     return counts
 
 

@@ -368,7 +368,10 @@ def _describe_blocking_limit(job: HistoryJob, key: str, using: str) -> Iterator[
             "blocked: the concurrency limit {limit} is reached ({active} of {concurrency} jobs active)"
         )
         yield _build_history_message(
-            template, active=str(CappedCount(active)), concurrency=str(limit.concurrency), limit=reference
+            template,
+            active=str(CappedCount.from_limited_count(active)),
+            concurrency=str(limit.concurrency),
+            limit=reference,
         )
         yield from _describe_jobs_occupying_limit(active_jobs, job.clock)
     elif limit.next_token_in is not None:

@@ -30,6 +30,7 @@ class QueueHealth(TextChoices):
     BEHIND = "behind", gettext_lazy("behind")
     STUCK = "stuck", gettext_lazy("stuck")
     UNSERVED = "unserved", gettext_lazy("unserved")
+    UNKNOWN = "unknown", gettext_lazy("unknown")
 
 
 def classify_queue_health(
@@ -40,7 +41,7 @@ def classify_queue_health(
     thresholds: Thresholds,
     wildcard_status: QueueStatus | None = None,
 ) -> tuple[QueueHealth, str]:
-    """Classify a queue as idle, busy, paused, behind, stuck or unserved (without a worker).
+    """Classify a queue as idle, busy, paused, behind, stuck, unserved (without a worker) or unknown.
 
     Return the classification and a translated explanation. `recent_stats` must cover at least the last hour.
     `wildcard_status` is the status of the special queue name "*", which records a pause of all queues.
@@ -67,6 +68,8 @@ def classify_queue_health(
         return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {
             "time": format_duration(due_age)
         }
+    if queue.has_count_timed_out:  # The counts are lower bounds, so 0 does not show that the queue is idle.
+        return QueueHealth.BUSY if due or queue.running else QueueHealth.UNKNOWN, _("counting timed out")
     if due or queue.running:
         text = _("%(due)s due, %(running)s running")
         if queue.running and any(worker.prefetched for worker in workers if worker.serves(queue.name)):
@@ -144,7 +147,7 @@ def _describe_expired_leases(queue: QueueStatus) -> str:
         queue.expired,
     )
     return text % {
-        "count": CappedCount(queue.expired, is_partial="expired" in queue.capped_counts),
+        "count": CappedCount(queue.expired, is_partial=queue.has_count_timed_out),
         "time": format_duration(queue.expired_for or timedelta(0)),
     }
 
@@ -422,7 +425,7 @@ def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:
         "job": limit.longest_running.job_id,
         "key": limit.key,
         "time": format_duration(limit.longest_running.age),
-        "count": CappedCount(limit.blocked),
+        "count": CappedCount.from_limited_count(limit.blocked),
     }
 
 

@@ -205,14 +205,10 @@ def _build_schedule_gauges(overview: Overview) -> Iterator[Metric]:
 def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily(
         "pgqueue_jobs",
-        "Unfinished jobs, up to 100,001. The running state includes prefetched jobs.",
+        "Unfinished jobs. The running state includes prefetched jobs.",
         labels=("queue", "state"),
     )
-    failed = GaugeMetricFamily(
-        "pgqueue_failed_jobs",
-        "Permanently failed jobs, up to 100,001.",
-        labels=("queue",),
-    )
+    failed = GaugeMetricFamily("pgqueue_failed_jobs", "Permanently failed jobs.", labels=("queue",))
     age = GaugeMetricFamily(
         "pgqueue_ready_job_age_seconds", "How long the oldest due job has been waiting.", labels=("queue",)
     )
@@ -248,6 +244,11 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
             if wait is not None:
                 waits.add_metric((queue.name, percentile), wait.total_seconds())
     yield from (jobs, failed, age, expired, health, attempts, waits)
+    yield GaugeMetricFamily(
+        "pgqueue_count_timed_out",
+        "Whether counting timed out, so that the numbers of jobs are lower bounds.",
+        value=int(any(queue.status.has_count_timed_out for queue in queues)),
+    )
 
 
 CountersByLabels = dict[tuple[str, ...], list[TaskStatsCounters]]

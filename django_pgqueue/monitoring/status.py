@@ -27,7 +27,6 @@ from ..db.sql import fetch_all
 from ..models import Worker
 from ..policies.limits import EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
-from . import counts
 from .counts import QUEUE_COUNTS, CappedCount, count_jobs_by_limit, count_jobs_by_queue
 
 MAX_LISTED_QUEUES = 500
@@ -59,8 +58,7 @@ class QueueStatus:
     `scheduled` counts jobs that were deferred to a later time, and `blocked` counts jobs that are waiting for
     a limit or for prerequisite jobs. `failed` counts jobs that have failed permanently.
 
-    Each count is exact up to 100,000, and is 100,001 beyond that. `capped_counts` names the counts that are lower
-    bounds, such as `("scheduled", "overdue")`. If counting took more than two seconds, `has_count_timed_out` is
+    The counts are exact, unless counting took more than two seconds. In that case, `has_count_timed_out` is
     true, and all counts are lower bounds, even if they are 0.
 
     `expired` counts running jobs with an expired lease. `expired_for` is how long ago the first of those
@@ -86,7 +84,6 @@ class QueueStatus:
     are_all_paused: bool
     at: datetime
     failed: int = 0
-    capped_counts: tuple[str, ...] = ()
     has_count_timed_out: bool = False
 
     @property
@@ -174,7 +171,6 @@ def fetch_queue_statuses(
     statuses = []
     for name, *values, ready_age in rows:
         numbers = {field: jobs.counts[name][field] for field, _condition, _order in QUEUE_COUNTS}
-        capped = [field for field, count in numbers.items() if has_timed_out or count > counts.MAX_COUNT]
         ages = [age for age in (ready_age, jobs.delays.get((name, "overdue"))) if age is not None]
         statuses.append(
             QueueStatus(
@@ -182,7 +178,6 @@ def fetch_queue_statuses(
                 **dict(zip(columns, values, strict=True), **numbers),
                 expired_for=jobs.delays.get((name, "expired")),
                 oldest_due_age=max(ages, default=None),
-                capped_counts=tuple(capped),
                 has_count_timed_out=has_timed_out,
             )
         )
@@ -201,8 +196,7 @@ def format_job_count(
     if any(status.has_count_timed_out for status in statuses):
         return str(CappedCount(None))
     total = sum(getattr(status, name) for status in statuses for name in count_names)
-    is_capped = any(name in status.capped_counts for status in statuses for name in count_names)
-    return str(CappedCount(total - minus, is_partial=is_capped or more_queues))
+    return str(CappedCount(total - minus, is_partial=more_queues))
 
 
 class WorkerHealth(TextChoices):
@@ -542,8 +536,8 @@ class LimitStatus:
     means unlimited.
 
     `active` counts the ready and running jobs, and `blocked` counts the jobs that are waiting for this limit.
-    Both counts are capped at 100,001. `next_token_in` is the time until the rate limit allows another start, or
-    `None` if a start is allowed now or there is no rate limit.
+    `next_token_in` is the time until the rate limit allows another start, or `None` if a start is allowed now or
+    there is no rate limit.
     """
 
     key: str

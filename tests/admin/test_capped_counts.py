@@ -73,22 +73,22 @@ def read_page(client: Client, path: str = "") -> str:
 
 @EVERY_KIND_OF_JOB
 @pytest.mark.usefixtures("cap_counts_at_four")
-def test_each_queue_has_its_own_cap(columns: dict[str, Any], names: tuple[str, ...]) -> None:
+def test_counts_by_queue_are_exact_beyond_the_cap(columns: dict[str, Any], names: tuple[str, ...]) -> None:
     add_jobs("large", 9, **columns)
     add_jobs("small", 4, **columns)
     large, small = (queue for queue in operations.queue_status() if queue.name in ("large", "small"))
-    assert (large.capped_counts, small.capped_counts) == (names, ())
-    assert {(getattr(large, name), getattr(small, name)) for name in names} == {(5, 4)}
+    assert not large.has_count_timed_out
+    assert {(getattr(large, name), getattr(small, name)) for name in names} == {(9, 4)}
 
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("cap_counts_at_four")
-def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_client: Client) -> None:
-    for name, count in (("large", 9), ("small", 3)):
+def test_pages_commands_and_metrics_show_exact_counts_beyond_the_cap(superuser_client: Client) -> None:
+    for name, count in (("large", 1200), ("small", 3)):
         add_jobs(name, count, state="blocked", limit_key=name)
         LimitState.objects.create(key=name, concurrency=1)
-    for name, text in (("large", "4+"), ("small", "3")):
+    for name, text in (("large", "1,200"), ("small", "3")):
         assert f"{name} unserved 0 0 {text} 0" in read_page(superuser_client)
         assert f"{name} unserved no worker is alive - 0 0 0 {text} " in read_page(superuser_client, "queue/")
         assert f" {text} blocked" in read_page(superuser_client, f"taskstats/task/?task={name}")
@@ -98,9 +98,10 @@ def test_small_queue_task_and_limit_are_exact_beside_capped_ones(superuser_clien
         assert f" {text} {name}" in run_command("tasks")
         assert f" {text} concurrency 1 {name}" in run_command("limits", "list")
     for command in (["tasks"], ["queues", "list"], ["limits", "list"]):
-        assert {row["blocked"] for row in json.loads(run_command(*command, "--json"))} - {0} == {5, 3}
+        assert {row["blocked"] for row in json.loads(run_command(*command, "--json"))} - {0} == {1200, 3}
     metrics, _type = render_metrics(QueueMetrics(operations.overview(), {}), accept="")
-    assert b'pgqueue_jobs{queue="large",state="blocked"} 5.0' in metrics
+    assert b'pgqueue_jobs{queue="large",state="blocked"} 1200.0' in metrics
+    assert b"pgqueue_count_timed_out 0.0" in metrics
 
 
 @pytest.mark.usefixtures("time_out_counts")
@@ -132,8 +133,24 @@ def test_status_has_lower_bounds_after_timeout(
     add_jobs("large", 3, **columns)
     add_jobs("small", 1)
     large, small = (queue for queue in operations.queue_status() if queue.name in ("large", "small"))
-    assert large.has_count_timed_out and set(names) < set(large.capped_counts)
+    assert large.has_count_timed_out
     assert ({getattr(large, name) for name in names}, small.ready) == ({2}, 1)
+
+
+@pytest.mark.usefixtures("time_out_counts")
+def test_queue_whose_jobs_were_not_reached_before_timeout_is_not_idle(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(counts, "MAX_COUNT_AFTER_TIMEOUT", 2)
+    Worker.objects.create(id="a", host="a", pid=1, concurrency=1)
+    add_jobs("large", 2, lease_until=Now() + HOUR, **RUNNING)
+    add_jobs("default", 1, lease_until=Now() + HOUR, **RUNNING)
+    overview = operations.overview(["large", "default"])
+    assert {queue.name: queue.health for queue in overview.queues} == {"large": "busy", "default": "unknown"}
+    metrics, _type = render_metrics(QueueMetrics(overview, {}), accept="")
+    assert b"pgqueue_count_timed_out 1.0" in metrics
+    for text in (metrics.decode(), read_page(superuser_client), read_page(superuser_client, "queue/")):
+        assert "idle" not in text and "no job is due" not in text
 
 
 def test_totals_of_truncated_lists_are_marked(
@@ -163,16 +180,20 @@ def test_partly_counted_failure_group_is_marked(
 
 
 @pytest.mark.slow
-def test_stalled_limit_and_blocked_job_are_explained_with_exact_counts(superuser_client: Client) -> None:
+def test_stalled_limit_and_blocked_job_are_explained_with_exact_or_marked_counts(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     LimitState.objects.create(key="key", concurrency=1)
     yesterday = dict.fromkeys(("enqueued_at", "run_after"), Now() - 24 * HOUR)
     add_jobs("mail", 1, limit_key="key", lease_until=Now() + HOUR, **RUNNING)
     add_jobs("mail", 1099, limit_key="key")
     add_jobs("mail", 1200, limit_key="key", state="blocked", **yesterday)
     assert "blocking 1,200 jobs" in read_page(superuser_client)
-    assert "1,100 of 1 jobs active" in read_page(
-        superuser_client, f"job/{Job.objects.latest('pk').pk}/change/"
-    )
+    job_page = f"job/{Job.objects.latest('pk').pk}/change/"
+    assert "1,100 of 1 jobs active" in read_page(superuser_client, job_page)
+    monkeypatch.setattr(counts, "MAX_COUNT", 1000)
+    assert "blocking 1,000+ jobs" in read_page(superuser_client)
+    assert "1,000+ of 1 jobs active" in read_page(superuser_client, job_page)
 
 
 INSERT_MILLION_JOBS = """

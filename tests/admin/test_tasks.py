@@ -181,10 +181,9 @@ def list_limit_keys(client: Client) -> list[str]:
     return keys
 
 
-def test_limit_with_most_blocked_jobs_comes_first_although_counts_are_capped(
+def test_limit_with_most_blocked_jobs_comes_first_among_many_limits(
     superuser_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 3)
     monkeypatch.setattr("django_pgqueue.admin.limits.LimitChangeList.max_ranked_keys", 55)
     counts = {f"k{number}": 1 for number in range(60)} | {"a": 5, "y": 9, "z": 30}
     LimitState.objects.bulk_create(LimitState(key=key, concurrency=1) for key in counts)

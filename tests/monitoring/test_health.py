@@ -116,12 +116,12 @@ def test_queue_is_reported_as_unserved_when_no_live_worker_processes_it(other: d
     assert classify(make_status(), workers=[make_worker(**other)]) == QueueHealth.IDLE
 
 
-def test_capped_count_is_shown_with_plus_sign() -> None:
-    many = make_status(running=100_001, capped_counts=("running", "expired"))
+def test_large_count_is_shown_in_full() -> None:
+    many = make_status(running=100_001)
     _, reason = classify_queue_health(
         many, recent_stats=RecentQueueStats(period=HOUR), workers=[make_worker()], thresholds=Thresholds()
     )
-    assert reason == "0 due, 100,000+ running"
+    assert reason == "0 due, 100,001 running"
 
 
 def test_queue_without_workers_is_healthy_if_no_jobs_are_due() -> None:

@@ -190,7 +190,7 @@ def test_retried_attempts_do_not_displace_failed_jobs_from_count(monkeypatch):
         always_fail.using(max_attempts=max_attempts).enqueue()
         run_worker()
     overview = operations.overview()
-    assert (overview.queues[0].status.failed, overview.queues[0].status.capped_counts) == (1, ())
+    assert (overview.queues[0].status.failed, overview.queues[0].status.has_count_timed_out) == (1, False)
 
 
 @pytest.mark.slow

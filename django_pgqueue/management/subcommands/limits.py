@@ -12,7 +12,7 @@ from ...constants import BURST, LIMIT_CONCURRENCY, MAX_TASKS, OptionRange
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import LimitState
-from ...monitoring.counts import CappedCount, rank_limit_keys_by_blocked_jobs
+from ...monitoring.counts import rank_limit_keys_by_blocked_jobs
 from ...monitoring.status import LimitStatus
 from ...operations.limits import validate_limit_key
 from ...tasks.limits import Rate
@@ -126,8 +126,8 @@ class Command(BasePgQueueCommand):
             rule = limit.rule or "not yet seen by a worker"
             rows.append(
                 (
-                    str(CappedCount(limit.active)),
-                    str(CappedCount(limit.blocked)),
+                    f"{limit.active:,}",
+                    f"{limit.blocked:,}",
                     rule,
                     escape_unprintable(limit.key),
                 )

@@ -49,6 +49,7 @@ _SEVERITY_ORDER = (
     QueueHealth.BEHIND,
     QueueHealth.PAUSED,
     QueueHealth.BUSY,
+    QueueHealth.UNKNOWN,
     QueueHealth.IDLE,
 )
 
@@ -205,7 +206,7 @@ def _build_queue_sections(overview: Overview) -> Iterator[StatusReportSection]:
 def _is_queue_inactive(queue: QueueOverview) -> bool:
     """Return whether a queue has no unfinished or failed jobs and had no activity in the last hour."""
     status, hour = queue.status, queue.hour
-    has_jobs = status.running or status.scheduled or status.blocked or status.failed or status.capped_counts
+    has_jobs = status.running or status.scheduled or status.blocked or status.failed
     return queue.health == QueueHealth.IDLE and not (has_jobs or hour.claimed or hour.failed_attempts)
 
 
@@ -275,7 +276,7 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
         )
         for group in overview.failures
     ]
-    summary = str(sum(group.count for group in overview.failures))
+    summary = f"{sum(group.count for group in overview.failures):,}"
     if overview.more_failures or len(rows) == MAX_FAILURE_GROUPS:
         summary = f"{summary} or more"
     heading = _format_heading("FAILURES IN THE LAST HOUR", summary if rows else "none")
