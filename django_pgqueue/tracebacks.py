@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import traceback
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from .serialization import get_class_path, sanitize_text
 UNRENDERABLE = "<could not be rendered>"
 MAX_MESSAGE_CHARS = 4_000
 MAX_TRACEBACK_CHARS = 40_000
+_STDLIB_PREFIX = os.path.dirname(traceback.__file__) + os.sep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,15 +31,14 @@ class FormattedException:
 def format_exception_as_text(error: BaseException) -> FormattedException:
     """Convert an exception to length-limited text that PostgreSQL can store. Never raises.
 
+    The traceback omits the worker's frames that lead to the task. The exception itself is not changed.
     If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
     """
     # django.tasks records an unsupported type as a TypeError.
     recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
     name = _render_text_or_placeholder(lambda: get_class_path(recorded), 500)
     message = _render_text_or_placeholder(lambda: str(error), MAX_MESSAGE_CHARS)
-    text = _render_text_or_placeholder(
-        lambda: "".join(traceback.format_exception(error)), MAX_TRACEBACK_CHARS
-    )
+    text = _render_text_or_placeholder(lambda: _format_traceback(error), MAX_TRACEBACK_CHARS)
     is_fallback = UNRENDERABLE in (name, message, text)
     if text == UNRENDERABLE:
         text = _render_text_or_placeholder(
@@ -50,6 +51,34 @@ def format_exception_as_text(error: BaseException) -> FormattedException:
         location=_render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS),
         is_fallback=is_fallback,
     )
+
+
+def _format_traceback(error: BaseException) -> str:
+    """Format an exception as Python does, but trim its stack and those of its chained and grouped exceptions."""
+    summary = traceback.TracebackException.from_exception(error, compact=True)
+    pending = [summary]
+    while pending:
+        current = pending.pop()
+        del current.stack[: _count_leading_worker_frames([frame.filename for frame in current.stack])]
+        pending += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
+    return "".join(summary.format())
+
+
+def _count_leading_worker_frames(paths: list[str]) -> int:
+    """Return the number of frames before the first that is not the worker's, or 0 if all frames are the worker's."""
+    return next((index for index, path in enumerate(paths) if not _is_worker_file(path)), 0)
+
+
+def _is_worker_file(path: str) -> bool:
+    """Return whether a source file belongs to this package, asgiref, Celery or the standard library."""
+    if path.startswith(_STDLIB_PREFIX):
+        # The directory can also contain site-packages.
+        name = path.removeprefix(_STDLIB_PREFIX).partition(os.sep)[0].removesuffix(".py")
+        if name in sys.stdlib_module_names:
+            return True
+    packages = (sys.modules.get(name) for name in (__package__, "asgiref", "celery"))
+    prefixes = (directory + os.sep for package in packages for directory in getattr(package, "__path__", ()))
+    return path.startswith(("<frozen ", *prefixes))
 
 
 def _locate_exception(error: BaseException) -> str:
@@ -110,7 +139,9 @@ def format_plain_stack(error: BaseException) -> str:
     This is the fallback if normal formatting fails. It reads no source files and calls none of the
     exception's methods.
     """
+    frames = list(traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__")))
+    start = _count_leading_worker_frames([frame.f_code.co_filename for frame, _line in frames])
     return "Traceback (most recent call last):\n" + "".join(
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
-        for frame, line in traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__"))
+        for frame, line in frames[start:]
     )
