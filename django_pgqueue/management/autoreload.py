@@ -72,6 +72,9 @@ class WorkerReloader:
             if not needs_restart and self._poll_for_changes():
                 needs_restart = True
                 self._worker.terminate()
+                sys.stderr.write(
+                    "A file changed. Waiting for running jobs, if any, before restarting the worker.\n"
+                )
 
     def _forward_signal(self, signum: int, frame: object) -> None:
         self._is_stopping = True
