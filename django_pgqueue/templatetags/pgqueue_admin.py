@@ -80,11 +80,12 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
 
 @register.filter
 def without_queue_pages(apps: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Remove the queue's pages from the sidebar's list of apps, because the navigation bar links to them.
+    """Remove the queue from the sidebar's list of apps, because the navigation bar links to its pages.
 
-    The app itself stays. With an empty list, the sidebar would say that the user may not view anything.
+    If there is no other app, the queue stays, or the sidebar would say that the user may not view anything.
+    `navigation.css` then hides Django's sidebar. A theme's sidebar remains, because it can contain the user's menu.
     """
-    return [{**app, "models": []} if app["app_label"] == "django_pgqueue" else app for app in apps]
+    return [app for app in apps if app["app_label"] != "django_pgqueue"] or apps
 
 
 @register.filter
