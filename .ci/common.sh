@@ -67,7 +67,7 @@ install_debian_packages() {
 
 # Install a Python version for tox. The system's python3 remains the first on the PATH.
 install_python() {
-    install_from_conda_forge python "$1" || return
+    [ -d "$TEMP_DIR/python-$1" ] || install_from_conda_forge python "$1" || return
     PATH="$PATH:$TEMP_DIR/python-$1/bin"
 }
 

@@ -1,8 +1,6 @@
 """Generate the screenshots for the README and the documentation from the sample incident.
 
-Pytest collects this file only if it is named explicitly:
-
-`python -m pytest -n0 -m browser tests/browser/screenshots.py`
+Pytest collects this file only if it is named explicitly. `tox -e screenshots` runs it on the newest Django.
 
 Install the Roboto font first. It replaces the system font, so that the images look alike on every machine.
 """
