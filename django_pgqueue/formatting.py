@@ -1,4 +1,4 @@
-"""Format durations, times and ratios for the admin and the management commands."""
+"""Format numbers, durations, times and ratios for the admin and the management commands."""
 
 from __future__ import annotations
 
@@ -6,9 +6,16 @@ from datetime import datetime, timedelta
 
 from django.utils import timezone
 from django.utils.formats import number_format
+from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
+
+
+def format_number(number: float) -> str:
+    """Format a number with localized thousands separators, such as "10,000"."""
+    # Commands deactivate translation, which leaves no locale to group the digits.
+    return number_format(number, use_l10n=True, force_grouping=True) if get_language() else f"{number:,}"
 
 
 def format_duration(duration: timedelta) -> str:
@@ -56,7 +63,7 @@ def format_percentage(fraction: float) -> str:
 def format_factor(factor: float) -> str:
     """Format a ratio, such as "30x", "1.2x" or "0.03x"."""
     digits = None if factor >= 10 else 1 if factor >= 0.1 else 2
-    return _("%(factor)sx") % {"factor": number_format(round(factor, digits), use_l10n=True)}
+    return _("%(factor)sx") % {"factor": format_number(round(factor, digits))}
 
 
 def clamp_datetime_for_display(moment: datetime) -> datetime:

@@ -13,12 +13,11 @@ from itertools import count
 from math import ceil
 
 from django.utils import timezone
-from django.utils.formats import number_format
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..monitoring.stats import TimeSeriesPoint
 from ..monitoring.tasks import TaskTotals
 
@@ -213,9 +212,9 @@ def _build_throughput_chart(points: Mapping[int, TimeSeriesPoint | TaskTotals], 
         title=_("Throughput"),
         unit=str(axis.period.throughput_unit),
         series=series,
-        columns=axis.build_columns(series, values, _format_count),
+        columns=axis.build_columns(series, values, format_number),
         x_ticks=axis.build_ticks(),
-        y_ticks=[(_get_y_position(tick, ticks[-1]), _format_count(tick)) for tick in ticks],
+        y_ticks=[(_get_y_position(tick, ticks[-1]), format_number(tick)) for tick in ticks],
         bars=bars,
     )
 
@@ -287,7 +286,3 @@ def _choose_time_unit(seconds: float) -> tuple[float, str]:
 
 def _get_y_position(value: float, axis_maximum: float) -> float:
     return round(100 - 100 * value / axis_maximum, 2)
-
-
-def _format_count(value: float) -> str:
-    return number_format(value, force_grouping=True)

@@ -21,6 +21,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import MAX_QUEUE_NAME, PRIORITY
 from ..db.routing import get_queue_database
+from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
 from ..operations import queue_has_worker, transitions
@@ -29,7 +30,6 @@ from ..operations.transitions import JobOperation
 from . import display
 from .arguments import format_listed_arguments
 from .base import ReadOnlyAdmin
-from .changelist import format_number
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses

@@ -19,7 +19,7 @@ from django.utils.translation import gettext as _
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
 from ..db.routing import format_command, get_queue_database
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
@@ -215,7 +215,9 @@ def _build_worker_count_card(data: Overview) -> SummaryCard:
     return SummaryCard(
         label=_("Workers"),
         value=str(CappedCount(counts[WorkerHealth.ALIVE], is_partial)),
-        note=", ".join(f"{counts[state]} {state.label}" for state in WorkerHealth if counts[state]),
+        note=", ".join(
+            f"{format_number(counts[state])} {state.label}" for state in WorkerHealth if counts[state]
+        ),
         url=admin_url("worker_changelist"),
         severity="" if counts[WorkerHealth.ALIVE] else "critical",
     )

@@ -26,7 +26,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
-from ..formatting import clamp_datetime_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..jobs.progress import get_job_progress
 from ..models import Event, Failure, Job, Rejection, Schedule
 from ..monitoring import history
@@ -253,10 +253,10 @@ def duration(job: JobRow) -> str:
 def attempts(job: JobRow) -> str:
     """Show the number of attempts used and the maximum allowed, or an integration's own attempt number."""
     if isinstance(job.external_attempt, int):
-        return _("attempt %(number)s") % {"number": job.external_attempt}
+        return _("attempt %(number)s") % {"number": format_number(job.external_attempt)}
     return _("%(attempts)s of %(max_attempts)s") % {
-        "attempts": job.attempts,
-        "max_attempts": job.max_attempts,
+        "attempts": format_number(job.attempts),
+        "max_attempts": format_number(job.max_attempts),
     }
 
 
@@ -291,7 +291,7 @@ def rejected_completions(job: JobRow) -> str:
     if not job.rejected_completions:
         return "0"
     url = admin_url("rejection_changelist", job=job.pk, action="completions")
-    return render_link(url, str(job.rejected_completions), css_class="pgqueue-count")
+    return render_link(url, format_number(job.rejected_completions), css_class="pgqueue-count")
 
 
 def render_job_history_message(part: JobHistoryMessageValue) -> str:

@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy, pgettext
 from ..constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..models import Job
 from ..models.payloads import HideSensitiveArguments
 from ..monitoring.arguments import JobValueReader
@@ -38,7 +38,6 @@ from ..monitoring.history import (
 from ..monitoring.workflows import StageProgress, get_workflow_progress
 from . import actions, display
 from .arguments import JsonTextIfShort, format_value
-from .changelist import format_number
 from .display import EMPTY_VALUE, admin_url, render_link, truncate
 
 if TYPE_CHECKING:
@@ -191,15 +190,18 @@ def _build_json_section(job: Job, column: str, title: str, redact: Callable[[Any
     url = admin_url("job_download", job.pk, column)
     if size > MAX_DISPLAY_BYTES:
         return JobJsonSection(
-            title=title, text="", note=_("Too large to show: %(size)s bytes.") % {"size": size}, url=url
+            title=title,
+            text="",
+            note=_("Too large to show: %(size)s bytes.") % {"size": format_number(size)},
+            url=url,
         )
     formatter = _format_payload if column == "payload" else display.format_readable_json
     text = _format_redacted_json(getattr(job, f"{column}_text"), job.task, column, redact, formatter)
     note = "" if text else pgettext("document", "None")
     if len(text) > MAX_DISPLAY_CHARS:
         note = _("Showing the first %(shown)s of %(all)s characters.") % {
-            "shown": MAX_DISPLAY_CHARS,
-            "all": len(text),
+            "shown": format_number(MAX_DISPLAY_CHARS),
+            "all": format_number(len(text)),
         }
     return JobJsonSection(title=title, text=truncate(text, MAX_DISPLAY_CHARS), note=note, url=url)
 

@@ -24,7 +24,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
-from ..formatting import clamp_datetime_for_display, format_duration, format_timings
+from ..formatting import clamp_datetime_for_display, format_duration, format_number, format_timings
 from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
 from ..monitoring.health import QueueHealth, QueueOverview
@@ -80,7 +80,8 @@ def queue_state(queue: QueueRow) -> str:
 @admin.display(description=gettext_lazy("concurrency limit"))
 def concurrency_limit(queue: QueueRow) -> str:
     """Show the maximum number of the queue's jobs that can run concurrently across all workers."""
-    return str(queue.overview.status.concurrency or display.EMPTY_VALUE)
+    limit = queue.overview.status.concurrency
+    return format_number(limit) if limit else display.EMPTY_VALUE
 
 
 def _build_job_count_column(job_state: State) -> Callable[[QueueRow], str]:
@@ -105,7 +106,7 @@ COUNT_COLUMNS = [
 def _build_statistics(queue: QueueOverview) -> list[tuple[str, str]]:
     """Return the details that the dashboard's table of queues also shows."""
     hour, age = queue.hour, queue.status.oldest_due_age
-    details = [(_("Workers"), str(len(queue.served_by)))]
+    details = [(_("Workers"), format_number(len(queue.served_by)))]
     if age is not None:
         details.append((_("Oldest wait"), format_duration(age)))
     for label, timings in (

@@ -24,7 +24,7 @@ from ..conf import are_schedules_enabled
 from ..constants import MAX_TIME_ZONE, RunResult, State
 from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
 from ..monitoring.history import format_timestamp
@@ -69,7 +69,7 @@ def run_schedules(
             request,
             [schedule.pk for schedule in schedules],
             title=_("Run now"),
-            question=question % {"count": len(schedules)},
+            question=question % {"count": format_number(len(schedules))},
             action="run_schedules",
             back_url=request.get_full_path(),
         )

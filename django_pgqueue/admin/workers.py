@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..db.routing import get_queue_database
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..models import Worker
 from ..monitoring.status import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
 from ..operations.workers import describe_worker_shutdown_request, drain_worker
@@ -116,7 +116,7 @@ def drain_workers(
             request,
             ids,
             title=_("Drain"),
-            question=question % {"count": count},
+            question=question % {"count": format_number(count)},
             action="drain_workers",
             back_url=request.get_full_path(),
         )

@@ -327,7 +327,7 @@ def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 def format_count(count: int, noun: str) -> str:
     """Return a count followed by a singular or plural noun, such as "1 job" or "2 jobs"."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+    return f"{count} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def format_served_queues(queues: Sequence[str] | None, excluded: Collection[str]) -> str:

@@ -16,13 +16,12 @@ from typing import Any
 
 from django.db.models import Count, DurationField, Min, Q, QuerySet, Value
 from django.db.models.functions import Cast, Now
-from django.utils.formats import number_format
-from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
 from ..constants import State
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import suppress_timeout
+from ..formatting import format_number
 from ..jobs.claim import get_queues_with_ready_jobs
 from ..models import Job
 from ..models.querysets import Negated
@@ -78,10 +77,7 @@ class CappedCount:
     def __str__(self) -> str:
         if self.value is None:
             return _("unknown")
-        # Commands deactivate translation, which leaves no locale to group the digits.
-        number = f"{self.value:,}"
-        if get_language():
-            number = number_format(self.value, use_l10n=True, force_grouping=True)
+        number = format_number(self.value)
         return f"{number}+" if self.is_partial else number
 
 

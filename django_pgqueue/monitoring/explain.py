@@ -27,7 +27,7 @@ from ..constants import (
     State,
     parse_row_id,
 )
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from ..models import Job, Prerequisite, Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE, SHOWN_STATE
 from ..policies.workflows import find_failed_prerequisites
@@ -263,7 +263,7 @@ def _describe_queue_at_concurrency_limit(job: HistoryJob, using: str) -> list[Jo
     sentence = _build_history_message(
         _("Ready, but queue {queue} has reached its concurrency limit of {concurrency}."),
         queue=ModelObjectReference(model_name="queue", key=job.queue),
-        concurrency=str(job.queue_concurrency),
+        concurrency=format_number(job.queue_concurrency or 0),
     )
     return [sentence, *_describe_jobs_occupying_limit(running, job.clock)]
 
@@ -310,7 +310,7 @@ def _describe_failed_job(records: JobHistoryRecords) -> JobHistoryMessage:
     else:
         template = _("Failed at {at} and will not be retried ({why}).")
     return _build_history_message(
-        template, at=at, attempts=str(job.attempts), why=get_failure_display_name(failure)
+        template, at=at, attempts=format_number(job.attempts), why=get_failure_display_name(failure)
     )
 
 
@@ -370,7 +370,7 @@ def _describe_blocking_limit(job: HistoryJob, key: str, using: str) -> Iterator[
         yield _build_history_message(
             template,
             active=str(CappedCount.from_limited_count(active)),
-            concurrency=str(limit.concurrency),
+            concurrency=format_number(limit.concurrency),
             limit=reference,
         )
         yield from _describe_jobs_occupying_limit(active_jobs, job.clock)
@@ -445,7 +445,7 @@ def explain_repeated_claims(
         all_started = len(attempts) == claims and all(
             _has_task_code_started(records, attempt) for attempt in attempts
         )
-        parts: dict[str, JobHistoryMessageValue] = {"count": str(claims), "why": clauses}
+        parts: dict[str, JobHistoryMessageValue] = {"count": format_number(claims), "why": clauses}
         if len(earlier_attempts) > MAX_LISTED_REASONS:
             parts |= {
                 "reasons": _format_attempt_outcome_counts(records, earlier_attempts),

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 from ..conf import Thresholds
 from ..constants import FailureKind
 from ..db.routing import format_command
-from ..formatting import format_duration
+from ..formatting import format_duration, format_number
 from .counts import CappedCount
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
@@ -380,7 +380,7 @@ def find_queue_problems(
                 severity=Severity.WARNING,
                 kind=REJECTIONS,
                 subject=queue.name,
-                text=text % {"queue": queue.name, "count": rejected},
+                text=text % {"queue": queue.name, "count": format_number(rejected)},
                 hint=_(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
@@ -440,7 +440,7 @@ def warn_about_unchecked_queues(checked_count: int) -> Iterator[Problem]:
             severity=Severity.WARNING,
             kind=TOO_MANY_QUEUES,
             subject="",
-            text=text % {"count": checked_count},
+            text=text % {"count": format_number(checked_count)},
             hint=_("check the other queues by name: %(command)s")
             % {"command": "manage.py pgqueue health --queue-name …"},
         )
@@ -504,7 +504,12 @@ def find_worker_problems(
             severity=Severity.WARNING,
             kind=DEAD_WORKER,
             subject=dead[0].id,
-            text=text % {"count": len(dead), "time": format_duration(at - dead[0].seen_at), "names": names},
+            text=text
+            % {
+                "count": format_number(len(dead)),
+                "time": format_duration(at - dead[0].seen_at),
+                "names": names,
+            },
             hint=hint,
         )
 
@@ -515,7 +520,7 @@ def find_old_snapshot_problems(
     """Yield a warning if the oldest database snapshot has been held too long, which slows down claims."""
     if snapshot.since is None:
         is_old = snapshot.transactions >= OLD_SNAPSHOT_TRANSACTIONS
-        age = _("%(count)s transactions") % {"count": snapshot.transactions}
+        age = _("%(count)s transactions") % {"count": format_number(snapshot.transactions)}
     else:
         is_old = at - snapshot.since > thresholds.snapshot_after
         age = format_duration(at - snapshot.since)
@@ -598,7 +603,11 @@ def find_overdue_schedule_problems(
         "%(count)s schedule is overdue by %(time)s: %(names)s",
         "%(count)s schedules are overdue by up to %(time)s: %(names)s",
         len(names),
-    ) % {"count": len(names), "time": format_duration(delays[names[0]]), "names": _format_name_list(names)}
+    ) % {
+        "count": format_number(len(names)),
+        "time": format_duration(delays[names[0]]),
+        "names": _format_name_list(names),
+    }
     yield Problem(severity=Severity.CRITICAL, kind=SCHEDULE_OVERDUE, subject=names[0], text=text, hint=hint)
 
 

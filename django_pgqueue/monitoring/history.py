@@ -41,7 +41,7 @@ from ..constants import (
     State,
     Verdict,
 )
-from ..formatting import clamp_datetime_for_display, format_duration
+from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.fields import TextArrayField
 from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE
@@ -641,7 +641,7 @@ def _build_omitted_attempts_entry(count: int) -> HistoryEntry:
     title = ngettext(
         "%(count)s earlier attempt is not shown", "%(count)s earlier attempts are not shown", count
     )
-    return HistoryEntry(at=None, category="plain", title=title % {"count": count})
+    return HistoryEntry(at=None, category="plain", title=title % {"count": format_number(count)})
 
 
 def _build_cancel_request_entry(job: HistoryJob) -> HistoryEntry:

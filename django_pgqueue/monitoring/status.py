@@ -24,6 +24,7 @@ from ..constants import (
 from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
+from ..formatting import format_number
 from ..models import Worker
 from ..policies.limits import EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
@@ -273,7 +274,7 @@ class WorkerStatus:
     def jobs_label(self) -> str:
         """A translated text such as "8 running, 6 prefetched". Empty if the worker is dead."""
         is_dead = self.health == WorkerHealth.DEAD
-        return "" if is_dead else describe_claimed_jobs(self.running, self.prefetched)
+        return "" if is_dead else describe_claimed_jobs(format_number(self.running), self.prefetched)
 
     @property
     def pool_label(self) -> str:
@@ -282,7 +283,7 @@ class WorkerStatus:
             text = ngettext("%(count)s process", "%(count)s processes", self.concurrency)
         else:
             text = ngettext("%(count)s thread", "%(count)s threads", self.concurrency)
-        return text % {"count": self.concurrency}
+        return text % {"count": format_number(self.concurrency)}
 
     @property
     def memory_percent(self) -> int | None:
@@ -300,11 +301,12 @@ class WorkerStatus:
         """A translated text such as "412 of 500 MB" or "900 MB, largest child 412 of 500 MB"."""
         if self.memory_mb is None:
             return ""
-        total = _("%(used)s MB") % {"used": self.memory_mb}
+        used, limit = format_number(self.memory_mb), format_number(self.max_memory_mb or 0)
+        total = _("%(used)s MB") % {"used": used}
         limited = _("%(used)s MB") if self.memory_percent is None else _("%(used)s of %(limit)s MB")
         if self.child_memory_mb is None:
-            return limited % {"used": self.memory_mb, "limit": self.max_memory_mb}
-        child = limited % {"used": self.child_memory_mb, "limit": self.max_memory_mb}
+            return limited % {"used": used, "limit": limit}
+        child = limited % {"used": format_number(self.child_memory_mb), "limit": limit}
         return _("%(total)s, largest child %(child)s") % {"total": total, "child": child}
 
     def serves(self, queue: str) -> bool:
@@ -320,10 +322,10 @@ class WorkerStatus:
         return is_selected and queue not in self.excluded and self.health == WorkerHealth.ALIVE
 
 
-def describe_claimed_jobs(running: int | str, prefetched: int) -> str:
+def describe_claimed_jobs(running: str, prefetched: int) -> str:
     """Return a translated text such as "8 running, 6 prefetched", or "8 running" if no job is prefetched."""
     text = _("%(running)s running, %(prefetched)s prefetched") if prefetched else _("%(running)s running")
-    return text % {"running": running, "prefetched": prefetched}
+    return text % {"running": running, "prefetched": format_number(prefetched)}
 
 
 def split_running_count(statuses: Sequence[QueueStatus], workers: Iterable[WorkerStatus]) -> tuple[str, int]:
@@ -566,11 +568,15 @@ class LimitStatus:
 
 def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
     """Format a limit's concurrency, rate and burst for display. Return an empty string if it is unlimited."""
-    parts = [] if concurrency is None else [_("concurrency %(count)s") % {"count": concurrency}]
+    parts = (
+        [] if concurrency is None else [_("concurrency %(count)s") % {"count": format_number(concurrency)}]
+    )
     if rate is not None:
         parts.append(format_rate(rate))
         if burst is not None and burst != 1:
-            parts.append(_("burst %(count)s") % {"count": f"{burst:g}"})
+            parts.append(
+                _("burst %(count)s") % {"count": format_number(int(burst) if burst % 1 == 0 else burst)}
+            )
     return ", ".join(parts)
 
 

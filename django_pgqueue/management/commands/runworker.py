@@ -155,7 +155,7 @@ class Command(BasePgQueueCommand):
         settings, tasks = worker.settings, get_imported_task_paths()
         rules = sorted(f"{each.name}: {each.rule} {each.time_zone}" for each in schedules)
         sections = {
-            "Pool": [f"{settings.pool}, concurrency {settings.concurrency}"],
+            "Pool": [f"{settings.pool}, concurrency {settings.concurrency:,}"],
             "Queues": [format_served_queues(settings.queues, settings.excluded)],
             "Tasks": _truncate_list_for_startup_banner(tasks, verbosity)
             or ["none found in the apps' tasks modules"],
@@ -186,7 +186,7 @@ def _truncate_list_for_startup_banner(items: list[str], verbosity: int) -> list[
     """Truncate a long list in the worker's startup banner with "and N more", unless verbosity is 2 or higher."""
     if verbosity > 1 or len(items) <= MAX_BANNER_ITEMS:
         return items
-    return [*items[:MAX_BANNER_ITEMS], f"and {len(items) - MAX_BANNER_ITEMS} more; use -v 2 to list them"]
+    return [*items[:MAX_BANNER_ITEMS], f"and {len(items) - MAX_BANNER_ITEMS:,} more; use -v 2 to list them"]
 
 
 def should_log_every_job(verbosity: int) -> bool:

@@ -185,7 +185,7 @@ def _summarize_problems(problems: list[Problem]) -> tuple[ExitCode, str]:
     worst, *others = problems
     summary = worst.text
     if others:
-        summary = f"{summary} (and {len(others)} more: manage.py pgqueue status)"
+        summary = f"{summary} (and {len(others):,} more: manage.py pgqueue status)"
     return ExitCode.CRITICAL if worst.severity == Severity.CRITICAL else ExitCode.WARNING, summary
 
 

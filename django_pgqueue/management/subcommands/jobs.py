@@ -330,7 +330,9 @@ class Command(BasePgQueueCommand):
                 (
                     str(job["pk"]),
                     "cancelling" if is_cancelling else job["shown_state"],
-                    f"#{number}" if isinstance(number, int) else f"{job['attempts']}/{job['max_attempts']}",
+                    f"#{number:,}"
+                    if isinstance(number, int)
+                    else f"{job['attempts']:,}/{job['max_attempts']:,}",
                     _format_minute(job["enqueued_at"]),
                     _format_minute(job["run_after"]) if job["state"] == State.SCHEDULED else "",
                     escape_unprintable(job["queue"]),

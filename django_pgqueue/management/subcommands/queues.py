@@ -120,7 +120,8 @@ class Command(BasePgQueueCommand):
                 counts, state = [""] * len(counts), "not paused"
             if status.is_paused:
                 state = f"{queue.health.label}: {escape_unprintable(queue.reason)}"
-            rows.append((*counts, str(status.concurrency or ""), escape_unprintable(queue.name), state))
+            concurrency = f"{status.concurrency:,}" if status.concurrency else ""
+            rows.append((*counts, concurrency, escape_unprintable(queue.name), state))
         for line in format_table(rows):
             self.stdout.write(line)
 

@@ -222,7 +222,7 @@ def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
         format_job_count([status], "expired"),
         format_job_count([status], "failed"),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
-        number_format(queue.five_minutes.per_minute, 1, use_l10n=True),
+        f"{queue.five_minutes.per_minute:,.1f}",
         "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
         format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95),
         format_timings(hour.run_mean, hour.run_p50, hour.run_p95),
@@ -241,7 +241,7 @@ def build_worker_section(
 ) -> StatusReportSection:
     """Return the table of workers, which `pgqueue workers list` also prints."""
     counts = Counter(worker.health for worker in workers)
-    totals = [f"{counts[health]} {health.label}" for health in WorkerHealth if counts[health]]
+    totals = [f"{counts[health]:,} {health.label}" for health in WorkerHealth if counts[health]]
     header = ("WORKER", "STATE", "JOBS", "MEMORY", "POOL", "VERSION", "LAST SEEN", "AGE", "QUEUES")
     rows = [
         (
@@ -317,7 +317,7 @@ def _describe_oldest_database_snapshot(snapshot: OldestDatabaseSnapshot, now: da
 
 def _format_truncated_name_list(names: Sequence[str], limit: int) -> str:
     text, omitted = ", ".join(names[:limit]), len(names) - limit
-    return f"{text} and {omitted} more" if omitted > 0 else text
+    return f"{text} and {omitted:,} more" if omitted > 0 else text
 
 
 def _truncate_rows(rows: Sequence[tuple[str, ...]], limit: int) -> list[tuple[str, ...]]:
@@ -325,7 +325,7 @@ def _truncate_rows(rows: Sequence[tuple[str, ...]], limit: int) -> list[tuple[st
     if len(rows) <= limit:
         return list(rows)
     omitted = len(rows) - limit
-    label = f"and {omitted} more"
+    label = f"and {omitted:,} more"
     return [*rows[:limit], (label, *[""] * (len(rows[0]) - 1))]
 
 
