@@ -263,7 +263,7 @@ def _describe_queue_at_concurrency_limit(job: HistoryJob, using: str) -> list[Jo
     sentence = _build_history_message(
         _("Ready, but queue {queue} has reached its concurrency limit of {concurrency}."),
         queue=ModelObjectReference(model_name="queue", key=job.queue),
-        concurrency=format_number(job.queue_concurrency or 0),
+        concurrency=format_number(job.queue_concurrency),
     )
     return [sentence, *_describe_jobs_occupying_limit(running, job.clock)]
 

@@ -49,6 +49,7 @@ def test_navigation_bar_is_the_only_menu_of_the_queue(superuser_client, make_job
     monkeypatch.setattr(admin.site, "enable_nav_sidebar", has_sidebar)
     job, schedule = make_job(), Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *")
     pages = [
+        "",
         "job/",
         "taskstats/",
         "failure/groups/",
@@ -62,6 +63,7 @@ def test_navigation_bar_is_the_only_menu_of_the_queue(superuser_client, make_job
         assert response.text.count(f'href="{APP}event/"') == 1
         assert 'class="pgqueue-navigation"' in response.text
         assert ('href="/admin/auth/user/"' in response.text) is has_sidebar
+        assert "app-django_pgqueue module" not in response.text
 
 
 def test_sidebar_does_not_deny_the_permissions_of_a_user_without_other_apps(make_staff_client):

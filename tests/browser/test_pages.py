@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.contrib.auth.models import Permission, User
 from django.db.models import Model
 from django.test import Client
 
-from django_pgqueue.models import Job, LimitState
+from django_pgqueue.models import Failure, Job, LimitState
 from tests.support.incident import Incident
 
 from .checker import PageChecker
@@ -75,6 +76,43 @@ def test_text_has_usable_width_on_phone_and_tablet(url: str, selector: str, chec
     for width in (390, 820):
         checker.page.set_viewport_size({"width": width, "height": 800})
         assert checker.page.locator(selector).evaluate("element => element.offsetWidth") >= 100
+
+
+def test_tabs_menus_and_buttons_are_not_underlined(sample_incident: Incident, checker: PageChecker) -> None:
+    links = checker.page.locator(
+        ":is(.pgqueue-navigation, .pgqueue-state-tabs, .pgqueue-filter-bar details, .pgqueue-buttons,"
+        " #pgqueue-dashboard) a"
+    )
+    for url in ("", "job/", f"job/{sample_incident.ran_twice}/change/", "taskstats/"):
+        checker.open(f"/admin/django_pgqueue/{url}")
+        styles = links.evaluate_all("links => links.map(link => getComputedStyle(link).textDecorationLine)")
+        assert set(styles) == {"none"}, url
+
+
+@pytest.mark.parametrize("has_other_apps", [True, False])
+def test_navigation_bar_stays_in_one_place(checker: PageChecker, has_other_apps: bool) -> None:
+    User.objects.update(is_superuser=has_other_apps)
+    User.objects.get().user_permissions.add(Permission.objects.get(codename="view_job"))
+    boxes = []
+    for url in ("", "job/", "taskstats/"):
+        checker.open(f"/admin/django_pgqueue/{url}")
+        assert checker.page.locator("#nav-sidebar").is_visible() is has_other_apps
+        boxes.append(checker.page.locator(".pgqueue-navigation").bounding_box())
+    assert boxes == [boxes[0]] * 3
+
+
+def test_long_traceback_lines_scroll_without_widening_the_page(
+    sample_incident: Incident, checker: PageChecker
+) -> None:
+    failures = Failure.objects.filter(job_id=sample_incident.one_of_the_failed)
+    failures.update(traceback="long_line " * 99)
+    for url in (f"job/{sample_incident.one_of_the_failed}", f"failure/{failures[0].pk}"):
+        checker.open(f"/admin/django_pgqueue/{url}/change/")
+        text = checker.page.locator("pre:has-text('long_line')").first
+        for width in (375, 1280):
+            checker.page.set_viewport_size({"width": width, "height": 800})
+            assert text.evaluate("pre => pre.scrollWidth > pre.clientWidth && pre.clientWidth > 250"), url
+            assert text.evaluate("pre => pre.getBoundingClientRect().right") <= width, url
 
 
 def test_inline_script_is_blocked_and_reported(checker: PageChecker) -> None:

@@ -68,6 +68,7 @@ def test_running_job_finishes_before_restart_and_shutdown(
     harness.wait(
         lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker starts draining"
     )
+    worker.wait_for(lambda: "A file changed. Waiting for running jobs" in worker.output)
     harness.open("first")
     wait_for_starts(harness, worker, 2)
     second = harness.enqueue("hold", "second")

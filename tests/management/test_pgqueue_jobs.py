@@ -304,6 +304,7 @@ def test_explain_prints_summary_then_timeline() -> None:
 
 def test_explain_shows_tracebacks_at_verbosity_2() -> None:
     job_id = new_job()
+    assert "-v 2" not in run_command("explain", str(job_id))
     try:
         raise ValueError("no such order")
     except ValueError as error:
@@ -311,6 +312,8 @@ def test_explain_shows_tracebacks_at_verbosity_2() -> None:
     assert "ValueError: no such order" in run_command("explain", str(job_id))
     assert "Traceback" not in run_command("explain", str(job_id))
     assert "Traceback" in run_command("explain", str(job_id), "-v", "2")
+    assert "Use -v 2 to show tracebacks" in run_command("explain", str(job_id))
+    assert "-v 2" not in run_command("explain", str(job_id), "-v", "2")
 
 
 def test_explain_reports_unknown_or_invalid_id() -> None:

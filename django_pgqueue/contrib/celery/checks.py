@@ -140,7 +140,8 @@ def _check_results(app: Any, databases: Any) -> Iterator[CheckMessage]:
             "Celery's result backend is not fenced. It stores a result just before the job commits, so a crash can"
             " leave a result or a chord's counter that includes an incomplete attempt.",
             hint='Use django-celery-results in the queue\'s database, with result_backend = "django-db", or remove the'
-            ' setting if nothing reads results. To accept the risk, add "django_pgqueue.W034" to SILENCED_SYSTEM_CHECKS.',
+            ' setting if nothing reads results. To accept the risk, add "django_pgqueue.W034" to'
+            " SILENCED_SYSTEM_CHECKS.",
             id="django_pgqueue.W034",
         )
 

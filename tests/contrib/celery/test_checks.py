@@ -50,6 +50,7 @@ def run_checks(site: Site, change: str) -> list[tuple[str, str]]:
         ),
         ("configure_celery(broker_url='redis://', task_default_priority=5)", "W033", "lowest_priority_first"),
         ("configure_celery(result_backend='redis://')", "W034", "not fenced"),
+        ("configure_celery(result_backend='redis://')", "W034", "SILENCED_SYSTEM_CHECKS"),
         ("configure_celery(worker_send_task_events=True)", "W035", "instead of Flower"),
         ("configure_celery(task_send_sent_event=True)", "W035", "instead of Flower"),
         ("configure_celery(worker_direct=True)", "W035", "runworker -Q"),

@@ -51,7 +51,7 @@ def test_failure_commits_after_the_result_and_the_error_callback(each_site: Site
     (job,) = each_site.jobs(key)
     (failure,) = each_site.failures(job.id)
     assert (job.state, failure.exception_class) == ("failed", "builtins.LookupError")
-    assert "in traced" in failure.traceback
+    assert failure.traceback.splitlines()[1].endswith("in traced")
     assert each_site.wait_for_result(key) == ("FAILURE", "LookupError('no such order')")
 
 
