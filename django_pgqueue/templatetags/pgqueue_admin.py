@@ -82,10 +82,13 @@ def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
 def without_queue_pages(apps: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Remove the queue from the sidebar's list of apps, because the navigation bar links to its pages.
 
-    If there is no other app, the queue stays, or the sidebar would say that the user may not view anything.
+    Without another app, the dashboard's entry stays, or the sidebar would say that the user may not view anything.
     `navigation.css` then hides Django's sidebar. A theme's sidebar remains, because it can contain the user's menu.
     """
-    return [app for app in apps if app["app_label"] != "django_pgqueue"] or apps
+    return [app for app in apps if app["app_label"] != "django_pgqueue"] or [
+        {**app, "models": [model for model in app["models"] if model["object_name"] == "Dashboard"]}
+        for app in apps
+    ]
 
 
 @register.filter
