@@ -579,5 +579,5 @@ def test_long_text_is_truncated_in_the_middle_with_marker():
     truncated = sanitize_text(f"begin{'x' * 10_000}end", 100)
     assert truncated.startswith("begin")
     assert truncated.endswith("end")
-    assert "9908 characters left out" in truncated
+    assert "9,908 characters left out" in truncated
     assert len(truncated) < 150

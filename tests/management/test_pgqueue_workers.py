@@ -49,7 +49,7 @@ def test_list_shows_jobs_memory_pool_and_version_in_100_columns(monkeypatch: pyt
         assert max(map(len, output.splitlines())) <= 100
         for text in (
             "8 running, 6 prefetched",
-            "1900 MB, largest child 450 of 500 MB (high)",
+            "1,900 MB, largest child 450 of 500 MB (high)",
             "8 processes",
             "1.2.3",
         ):
