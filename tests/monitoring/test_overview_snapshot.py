@@ -80,7 +80,9 @@ def test_connection_holding_oldest_database_snapshot_is_identified() -> None:
     [
         pytest.param(NOW - timedelta(minutes=11), 5, "11 min 0 s", id="above age threshold"),
         pytest.param(NOW - timedelta(minutes=9), OLD_SNAPSHOT_TRANSACTIONS, None, id="below age threshold"),
-        pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS, "1,000,000 transactions", id="at transaction threshold"),
+        pytest.param(
+            None, OLD_SNAPSHOT_TRANSACTIONS, "1,000,000 transactions", id="at transaction threshold"
+        ),
         pytest.param(None, OLD_SNAPSHOT_TRANSACTIONS - 1, None, id="below transaction threshold"),
     ],
 )
