@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from itertools import takewhile
@@ -25,14 +25,22 @@ from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpR
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext, ngettext_lazy
 
-from ..constants import State, parse_row_id
+from ..constants import FINISHED_STATES, WAITING_STATES, parse_row_id
 from ..db.routing import get_queue_database
 from ..models import Job
 from ..operations import transitions
-from ..operations.base import OperationResult, build_job_unchanged_result, format_job_ids, limit_reasons
-from ..operations.jobs import JOB_RUNNING, delete_in_batches
+from ..operations.base import (
+    JOB_NOT_FOUND,
+    OperationResult,
+    build_job_unchanged_result,
+    format_job_ids,
+    limit_reasons,
+)
+from ..operations.jobs import JOB_RUNNING, delete_in_batches, refuse_deletion
+from ..operations.selection import SelectedJob, read_queryset
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
+from .changelist import format_number
 from .confirmation import get_confirmed_job_generations
 from .page_state import get_page_state
 
@@ -66,25 +74,25 @@ class JobAction:
 RETRY = JobAction(
     name="retry",
     label=gettext_lazy("Retry"),
-    question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "count"),
+    question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "number"),
     operation=transitions.RETRY_OPERATION,
 )
 CANCEL = JobAction(
     name="cancel",
     label=gettext_lazy("Cancel"),
-    question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "count"),
+    question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "number"),
     operation=transitions.build_cancel_operation(),
 )
 RUN_NOW = JobAction(
     name="run_now",
     label=gettext_lazy("Run now"),
-    question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "count"),
+    question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "number"),
     operation=transitions.RUN_NOW_OPERATION,
 )
 RESCHEDULE = JobAction(
     name="reschedule",
     label=gettext_lazy("Reschedule"),
-    question=ngettext_lazy("When should %(count)s job run?", "When should %(count)s jobs run?", "count"),
+    question=ngettext_lazy("When should %(count)s job run?", "When should %(count)s jobs run?", "number"),
     operation=transitions.build_reschedule_operation(timedelta(0)),
 )
 MOVE = JobAction(
@@ -93,7 +101,7 @@ MOVE = JobAction(
     question=ngettext_lazy(
         "Choose a new queue or priority for %(count)s job.",
         "Choose a new queue or priority for %(count)s jobs.",
-        "count",
+        "number",
     ),
     operation=transitions.build_move_operation(),
 )
@@ -101,7 +109,7 @@ REVOKE_LEASE = JobAction(
     name="revoke_lease",
     label=gettext_lazy("Revoke lease"),
     question=ngettext_lazy(
-        "Revoke the lease of %(count)s job?", "Revoke the leases of %(count)s jobs?", "count"
+        "Revoke the lease of %(count)s job?", "Revoke the leases of %(count)s jobs?", "number"
     ),
     operation=transitions.REVOKE_LEASE_OPERATION,
 )
@@ -124,8 +132,11 @@ def run_jobs_now(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[A
 
 @admin.action(permissions=["cancel"], description=gettext_lazy("Cancel selected jobs"))
 def cancel_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Cancel the selected waiting jobs, and request cancellation of the running ones."""
-    return _run_action_on_selected_jobs(job_admin, request, CANCEL, "cancel_jobs")
+    """Cancel the selected waiting jobs, and request cancellation of the running ones if the tab lists those."""
+    job_action = CANCEL
+    if get_job_list(request).state in (*WAITING_STATES, *FINISHED_STATES):
+        job_action = replace(CANCEL, operation=transitions.build_cancel_operation(claims="none"))
+    return _run_action_on_selected_jobs(job_admin, request, job_action, "cancel_jobs")
 
 
 @admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
@@ -179,20 +190,21 @@ def perform_job_action(
     request: HttpRequest, job_action: JobAction, job_ids: list[int], *, operation: JobOperation | None = None
 ) -> int:
     """Apply an action to the jobs, log and report the results, and return the number of jobs changed."""
-    operation = operation or job_action.operation
-    generation = parse_row_id(request.POST.get("seen_generation", ""))
-    expected_generations = (
-        confirmation.get_confirmed_job_generations(request)
-        if generation is None
-        else dict.fromkeys(job_ids, generation)
-    )
-    results, unprocessed = apply_operation_within_time_limit(
-        operation, job_ids, by=request.user.get_username(), expected_generations=expected_generations
-    )
-    changed_ids = [job_id for job_id, result in results.items() if result.changed]
-    log_admin_action(request, job_action, changed_ids)
-    show_action_result_messages(request, job_action, results, unprocessed)
-    return len(changed_ids)
+    deadline = time.monotonic() + REQUEST_TIME_LIMIT.total_seconds()
+    jobs = read_selected_jobs(request, job_ids)
+    results: dict[int, OperationResult] = {}
+    for batch in apply_operation_in_batches(
+        operation or job_action.operation,
+        takewhile(lambda job: time.monotonic() < deadline, jobs),
+        by=request.user.get_username(),
+        using=get_queue_database(),
+        within=LOCK_TIMEOUT,
+    ):
+        # Log each batch at once, because it stays committed if a later batch times out.
+        log_admin_action(request, job_action, [job_id for job_id, result in batch.items() if result.changed])
+        results.update(batch)
+    show_action_result_messages(request, job_action, results, len(jobs) - len(results))
+    return sum(result.changed for result in results.values())
 
 
 def job_action_button_view(
@@ -230,31 +242,45 @@ def render_job_confirmation(
     **options: Any,
 ) -> HttpResponse | None:
     """Render the confirmation page for the jobs that the action will change. Without any, say why and return None."""
-    skipped = transitions.predict_unchanged_jobs(job_action.operation, ids, get_queue_database())
-    ids = [job_id for job_id in ids if job_id not in skipped]
+    jobs = read_selected_jobs(request, ids)
+    generations = {job.id: job.generation for job in jobs}
+    skipped = job_action.operation.predict_unchanged_jobs(generations, get_queue_database())
+    jobs = [job for job in jobs if job.id not in skipped]
+    ids = [job.id for job in jobs]
     if not ids:
         show_action_result_messages(request, job_action, skipped, 0)
         return None
     notes = [
         confirmation.get_warning_for_retrying_successful_jobs(ids) if job_action is RETRY else "",
         *notes,
+        *_describe_left_out_jobs(skipped),
     ]
-    for reason, count in _count_reasons_for_skipping(skipped):
-        text = ngettext(
-            "%(count)s other job is left out: %(reason)s.",
-            "%(count)s other jobs are left out: %(reason)s.",
-            count,
-        )
-        notes.append(text % {"count": count, "reason": reason})
     return confirmation.render_confirmation_page(
         model_admin,
         request,
         ids,
         question=build_question(len(ids)),
         notes=notes,
-        include_generations=True,
+        jobs=jobs,
         **options,
     )
+
+
+def _describe_left_out_jobs(skipped: Mapping[int, OperationResult]) -> list[str]:
+    notes = []
+    for reason, count in _count_reasons_for_skipping(skipped):
+        text = ngettext(
+            "%(count)s other job is left out: %(reason)s.",
+            "%(count)s other jobs are left out: %(reason)s.",
+            count,
+        )
+        notes.append(text % {"count": format_number(count), "reason": reason})
+    return notes
+
+
+def build_count_params(count: int) -> dict[str, Any]:
+    """Return the parameters of a lazy plural: `number` chooses the form, and `count` is the text to show."""
+    return {"number": count, "count": format_number(count)}
 
 
 def _confirm_and_perform_job_action(
@@ -279,7 +305,7 @@ def _confirm_and_perform_job_action(
         job_action,
         ids,
         title=job_action.label,
-        build_question=lambda count: job_action.question % {"count": count},
+        build_question=lambda count: job_action.question % build_count_params(count),
         action=action,
         back_url=back_url,
         filters=_describe_selection(request) if action else (),
@@ -335,38 +361,23 @@ def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any]) -> list[i
     return sorted(visible.filter(pk__in=checked_ids).values_list("pk", flat=True))
 
 
-def apply_operation_within_time_limit(
-    operation: JobOperation,
-    job_ids: Sequence[int],
-    *,
-    by: str = "",
-    expected_generations: Mapping[int, int] | None = None,
-    time_limit: timedelta = REQUEST_TIME_LIMIT,
-) -> tuple[dict[int, OperationResult], int]:
-    """Apply an operation, such as retry or cancel, to jobs until `time_limit` runs out.
+def read_selected_jobs(request: HttpRequest, ids: Sequence[int]) -> list[SelectedJob]:
+    """Return those of the jobs that still exist, as the user saw them on the page that sent the request.
 
-    `by` is the user name to record. `expected_generations` maps job IDs to the generation (claim counter)
-    that each job had when the user loaded the page. This lets the operation detect jobs that a worker has
-    claimed since then.
-
-    Return the results by job ID and the number of jobs left unprocessed.
+    That page is a confirmation page, the list or a job's page. The jobs of "Select all" are read as they are now.
     """
-    using = get_queue_database()
-    deadline = time.monotonic() + time_limit.total_seconds()
-    jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
-    generations = dict(jobs.values_list("pk", "generation"))
-    generations |= {
-        job_id: generation
-        for job_id, generation in (expected_generations or {}).items()
-        if job_id in generations
-    }
-    until_deadline = takewhile(lambda _: time.monotonic() < deadline, generations.items())
-    results: dict[int, OperationResult] = {}
-    for batch in apply_operation_in_batches(
-        operation, until_deadline, by=by, using=using, within=LOCK_TIMEOUT
-    ):
-        results.update(batch)
-    return results, len(generations) - len(results)
+    shown = confirmation.decode_jobs(request, confirmation.CONFIRMED_JOBS_FIELD)
+    if not (shown or confirmation.is_select_all_requested(request)):
+        shown = confirmation.decode_jobs(request, confirmation.LISTED_JOBS_FIELD)
+    shown_by_id = {job.id: job for job in shown}
+    current = read_queryset(Job.objects.filter(pk__in=ids), get_queue_database())
+    jobs = [shown_by_id.get(job.id, job) for job in current]
+    if (generation := parse_row_id(request.POST.get("seen_generation", ""))) is not None:
+        return [job._replace(generation=generation) for job in jobs]
+    job_list = get_page_state(request).job_list
+    if job_list and job_list.state in FINISHED_STATES:
+        return [job._replace(was_finished=True) for job in jobs]
+    return jobs
 
 
 def log_admin_action(request: HttpRequest, job_action: JobAction, job_ids: Sequence[int]) -> None:
@@ -405,21 +416,25 @@ def show_action_result_messages(
             "%(action)s: %(count)s jobs changed: %(outcome)s.",
             count,
         )
-        messages.success(request, text % {"action": job_action.label, "count": count, "outcome": _(reason)})
+        messages.success(
+            request, text % {"action": job_action.label, "count": format_number(count), "outcome": _(reason)}
+        )
     for reason, count in _count_reasons_for_skipping(results):
         text = ngettext(
             "%(action)s: %(count)s job was not changed: %(reason)s.",
             "%(action)s: %(count)s jobs were not changed: %(reason)s.",
             count,
         )
-        messages.warning(request, text % {"action": job_action.label, "count": count, "reason": reason})
+        messages.warning(
+            request, text % {"action": job_action.label, "count": format_number(count), "reason": reason}
+        )
     if unprocessed:
         text = ngettext(
             "%(action)s: %(count)s job was not processed within the time limit; run the action again.",
             "%(action)s: %(count)s jobs were not processed within the time limit; run the action again.",
             unprocessed,
         )
-        messages.warning(request, text % {"action": job_action.label, "count": unprocessed})
+        messages.warning(request, text % {"action": job_action.label, "count": format_number(unprocessed)})
     if not (results or unprocessed):
         messages.warning(
             request, _("%(action)s: the selected jobs no longer exist.") % {"action": job_action.label}
@@ -429,26 +444,31 @@ def show_action_result_messages(
 def confirm_deletion(
     job_admin: JobAdmin, request: HttpRequest, ids: list[int], *, back_url: str, action: str = ""
 ) -> HttpResponse:
-    """Ask whether to delete the jobs that are not running. If there are none, say so and redirect to `back_url`."""
-    jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
-    rows: list[Any] = list(jobs.values_list("pk", "state", "has_dependents", named=True))
-    deletable = [row for row in rows if row.state != State.RUNNING]
+    """Ask whether to delete the jobs that may be deleted. If there are none, say so and redirect to `back_url`."""
+    jobs = {job.id: job for job in read_selected_jobs(request, ids)}
+    queryset = Job.objects.using(get_queue_database()).filter(pk__in=list(jobs))
+    rows: list[Any] = list(queryset.values_list("pk", "state", "has_dependents", named=True))
+    skipped = {
+        row.pk: result for row in rows if (result := refuse_deletion(jobs[row.pk], row.state)) is not None
+    }
+    deletable = [row for row in rows if row.pk not in skipped]
     if not deletable:
-        show_deletion_messages(request, {row.pk: JOB_RUNNING for row in rows})
+        show_deletion_messages(request, skipped)
         return HttpResponseRedirect(back_url)
     question = ngettext(
         "Are you sure you want to delete %(count)s job with its failures?",
         "Are you sure you want to delete %(count)s jobs with their failures?",
         len(deletable),
     )
-    notes = []
-    if running := len(rows) - len(deletable):
+    retried = {job_id: result for job_id, result in skipped.items() if result is not JOB_RUNNING}
+    notes = _describe_left_out_jobs(retried)
+    if running := len(skipped) - len(retried):
         text = ngettext(
             "%(count)s job is running and will not be deleted.",
             "%(count)s jobs are running and will not be deleted.",
             running,
         )
-        notes.append(text % {"count": running})
+        notes.append(text % {"count": format_number(running)})
     if any(row.has_dependents for row in deletable):
         notes.append(
             _("Dependent jobs that are still waiting will be cancelled, unless they allow failures.")
@@ -461,11 +481,11 @@ def confirm_deletion(
         request,
         [row.pk for row in deletable],
         title=_("Delete jobs"),
-        question=question % {"count": len(deletable)},
+        question=question % {"count": format_number(len(deletable))},
         notes=notes,
         action=action,
         back_url=back_url,
-        include_generations=True,
+        jobs=[jobs[row.pk] for row in deletable],
         filters=_describe_selection(request) if action else (),
     )
 
@@ -474,9 +494,11 @@ def delete_jobs(job_admin: JobAdmin, request: HttpRequest, ids: list[int]) -> di
     """Delete jobs until the time limit, record them in the admin's log, and return the results by job ID."""
     deadline = time.monotonic() + REQUEST_TIME_LIMIT.total_seconds()
     reason = gettext_noop("not processed within the time limit; run the action again")
-    results = dict.fromkeys(ids, build_job_unchanged_result(reason))
+    jobs = read_selected_jobs(request, ids)
+    results = dict.fromkeys(ids, JOB_NOT_FOUND)
+    results |= dict.fromkeys((job.id for job in jobs), build_job_unchanged_result(reason))
     batches = delete_in_batches(
-        ids,
+        jobs,
         by=request.user.get_username(),
         using=get_queue_database(),
         keep_history=True,
@@ -496,9 +518,9 @@ def show_deletion_messages(request: HttpRequest, results: Mapping[int, Operation
     deleted = len(results) - skipped.total()
     if deleted or not skipped:
         text = ngettext("%(count)s job deleted.", "%(count)s jobs deleted.", deleted)
-        messages.success(request, text % {"count": deleted})
+        messages.success(request, text % {"count": format_number(deleted)})
     for reason, count in skipped.items():
         text = ngettext(
             "%(count)s job not deleted: %(reason)s.", "%(count)s jobs not deleted: %(reason)s.", count
         )
-        messages.warning(request, text % {"count": count, "reason": _(reason)})
+        messages.warning(request, text % {"count": format_number(count), "reason": _(reason)})

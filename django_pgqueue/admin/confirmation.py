@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -13,28 +13,32 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IS_POPUP_VAR
 from django.core import signing
 from django.core.exceptions import ValidationError
+from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import MAX_QUEUE_NAME, PRIORITY
+from ..constants import FINISHED_STATES, MAX_QUEUE_NAME, PRIORITY
 from ..db.routing import get_queue_database
 from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
 from ..operations import queue_has_worker, transitions
 from ..operations.jobs import validate_and_build_move_operation
+from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
 from . import display
 from .arguments import format_listed_arguments
 from .base import ReadOnlyAdmin
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
-# The hidden field that holds the delta-encoded IDs and the generations of the jobs being confirmed. It uses
-# signing.dumps() for its compression, which keeps the value short for thousands of jobs.
+# The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
+# value short for thousands of rows.
+LISTED_JOBS_FIELD = "listed_jobs"
 CONFIRMED_JOBS_FIELD = "confirmed_jobs"
+CONFIRMED_ROWS_FIELD = "confirmed_rows"  # The primary keys, for models other than Job.
 MAX_COUNT_ROWS = 10
 MAX_SAMPLE_JOBS = 5
 MAX_SAMPLE_CHARS = 200
@@ -117,27 +121,43 @@ def is_select_all_requested(request: HttpRequest) -> bool:
 
 
 def get_confirmed_job_generations(request: HttpRequest) -> dict[int, int]:
-    """Read the jobs that the user confirmed from the confirmation form's signed hidden field.
+    """Return the generation (claim counter) of each job that the user confirmed, by job ID."""
+    return {job.id: job.generation for job in decode_jobs(request, CONFIRMED_JOBS_FIELD)}
 
-    Return a dict that maps each job ID to the job's generation (its claim counter) when the form was shown.
-    The dict is empty if the field is missing or invalid.
-    """
+
+def decode_jobs(request: HttpRequest, field: str) -> list[SelectedJob]:
+    """Return the jobs of a signed hidden field. The list is empty if the field is missing or invalid."""
     try:
-        id_deltas, generations = signing.loads(
-            request.POST.get(CONFIRMED_JOBS_FIELD, ""), salt=CONFIRMED_JOBS_FIELD
+        id_deltas, generations, finished = signing.loads(request.POST.get(field, ""), salt=field)
+    except signing.BadSignature:
+        return []
+    return list(map(SelectedJob, accumulate(id_deltas), generations, finished))
+
+
+def encode_jobs(jobs: Iterable[SelectedJob], field: str) -> str:
+    """Encode jobs as the signed value of a hidden field."""
+    jobs = sorted(jobs)
+    id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *(job.id for job in jobs)])]
+    columns = [id_deltas, [job.generation for job in jobs], [job.was_finished for job in jobs]]
+    return signing.dumps(columns, salt=field, compress=True)
+
+
+def encode_listed_jobs(jobs: Iterable[Job]) -> str:
+    """Encode the rows of the job list, so that an action knows how the user saw the checked jobs."""
+    listed = (SelectedJob(job.pk, job.generation, job.state in FINISHED_STATES) for job in jobs)
+    return encode_jobs(listed, LISTED_JOBS_FIELD)
+
+
+def filter_confirmed_rows(request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+    """Leave out the rows that "Select all" matches now, but that the confirmation page did not count."""
+    if CONFIRMED_ROWS_FIELD not in request.POST:
+        return queryset
+    try:
+        return queryset.filter(
+            pk__in=signing.loads(request.POST[CONFIRMED_ROWS_FIELD], salt=CONFIRMED_ROWS_FIELD)
         )
     except signing.BadSignature:
-        return {}
-    return dict(zip(accumulate(id_deltas), generations, strict=True))
-
-
-def _encode_job_generations(generations: Mapping[int, int]) -> str:
-    """Encode job IDs and their generations (claim counters) as a signed value for a hidden field."""
-    ids = sorted(generations)
-    id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *ids])]
-    return signing.dumps(
-        [id_deltas, [generations[job_id] for job_id in ids]], salt=CONFIRMED_JOBS_FIELD, compress=True
-    )
+        return queryset.none()
 
 
 def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
@@ -148,7 +168,7 @@ def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
         "%(count)s jobs have already succeeded. Retrying them will repeat their side effects.",
         count,
     )
-    return text % {"count": count} if count else ""
+    return text % {"count": format_number(count)} if count else ""
 
 
 def render_confirmation_page(
@@ -162,24 +182,23 @@ def render_confirmation_page(
     back_url: str,
     notes: Iterable[str] = (),
     form: forms.Form | None = None,
-    include_generations: bool = False,
+    jobs: Sequence[SelectedJob] = (),
     filters: Sequence[str] = (),
 ) -> HttpResponse:
     """Render the page that asks the user to confirm an admin action.
 
     The form posts back to the current URL. `action` is the name of the change list action, or empty if the
-    user clicked a button instead. With `include_generations`, the form stores each job's generation (its
-    claim counter), so that submitting the form twice does not affect jobs that have run again in between.
-    The page then also summarizes the jobs, below the `filters` that selected them.
+    user clicked a button instead. For an action on `jobs`, the form stores how each job was selected, so that the
+    action can skip the jobs that change before the user confirms. The page then also summarizes the jobs, below the
+    `filters` that selected them.
     """
     select_across = is_select_all_requested(request)
     hidden = {"action": action, "seen_generation": request.POST.get("seen_generation", "")}
     summary: dict[str, Any] = {}
-    if include_generations:
-        jobs = Job.objects.using(get_queue_database()).filter(pk__in=ids)
-        rows: list[Any] = list(jobs.values_list("pk", "generation", "task", "limit_key", named=True))
-        generations = get_confirmed_job_generations(request) or {row.pk: row.generation for row in rows}
-        hidden[CONFIRMED_JOBS_FIELD] = _encode_job_generations(generations)
+    if jobs:
+        hidden[CONFIRMED_JOBS_FIELD] = encode_jobs(jobs, CONFIRMED_JOBS_FIELD)
+        queryset = Job.objects.using(get_queue_database()).filter(pk__in=ids)
+        rows: list[Any] = list(queryset.values_list("task", "limit_key", named=True))
         summary = {
             "filters": filters,
             "task_counts": _format_counts(Counter(row.task for row in rows), _("Other tasks")),
@@ -188,6 +207,8 @@ def render_confirmation_page(
             ),
             "sample_jobs": _fetch_sample_jobs(model_admin.admin_site, request, sorted(ids)),
         }
+    elif select_across:
+        hidden[CONFIRMED_ROWS_FIELD] = signing.dumps(list(ids), salt=CONFIRMED_ROWS_FIELD, compress=True)
     context = {
         **model_admin.admin_site.each_context(request),
         **summary,

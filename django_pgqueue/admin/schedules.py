@@ -61,7 +61,7 @@ def run_schedules(
     schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]
 ) -> HttpResponse | None:
     """Run the selected schedules now, asking for confirmation first if the user chose "Select all"."""
-    schedules = list(queryset)
+    schedules = list(confirmation.filter_confirmed_rows(request, queryset))
     if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
         question = ngettext("Run %(count)s schedule now?", "Run %(count)s schedules now?", len(schedules))
         return confirmation.render_confirmation_page(
@@ -83,8 +83,9 @@ def backfill_schedules(
     schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]
 ) -> HttpResponse | None:
     """Ask for a time, and run the selected schedules for that time."""
+    schedules = list(confirmation.filter_confirmed_rows(request, queryset))
     return schedule_admin.backfill(
-        request, list(queryset), action="backfill_schedules", back_url=request.get_full_path()
+        request, schedules, action="backfill_schedules", back_url=request.get_full_path()
     )
 
 

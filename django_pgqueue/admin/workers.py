@@ -107,7 +107,7 @@ def drain_workers(
     worker_admin: WorkerAdmin, request: HttpRequest, queryset: QuerySet[Any]
 ) -> HttpResponse | None:
     """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
-    ids = list(queryset.values_list("pk", flat=True))
+    ids = list(confirmation.filter_confirmed_rows(request, queryset).values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
         count = queryset.filter(drain_requested_at=None).count()
         question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", count)

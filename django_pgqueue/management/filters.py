@@ -18,13 +18,15 @@ from django.utils.dateparse import parse_datetime
 from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
+from ..operations.base import validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
+from ..operations.transitions import JobOperation, build_cancel_operation, build_reschedule_operation
 from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
-FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "unique_key", "where")
+FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "finished_within", "unique_key", "where")
 _DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
@@ -46,6 +48,11 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
         "--older-than",
         metavar="DURATION",
         help="The minimum time since the job was enqueued, such as 90s, 15m, 2h or 3d.",
+    )
+    add(
+        "--finished-within",
+        metavar="DURATION",
+        help="The maximum time since the job finished, such as 90s, 15m, 2h or 3d.",
     )
     add("--unique-key", metavar="KEY", help="The job's unique key.")
     add(
@@ -69,7 +76,7 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     if options["ids"]:
         jobs = jobs.filter(pk__in=[parse_job_id(text) for text in options["ids"]])
     if options["state"] is not None:
-        jobs = jobs.filter(state__in=[_parse_state(name) for name in options["state"].split(",")])
+        jobs = jobs.filter(state__in=parse_states(options["state"]))
     elif default_states and not options["ids"]:
         jobs = jobs.filter(state__in=default_states)
     names = (
@@ -86,6 +93,8 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}") | Q(task__endswith=f":{task}"))
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
+    if (within := options["finished_within"]) is not None:
+        jobs = jobs.filter(finished_at__gte=Now() - parse_duration("--finished-within", within))
     if (key := options["unique_key"]) is not None:
         if not (key and is_valid_postgres_text(key)):
             raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
@@ -142,23 +151,35 @@ def add_new_queue_and_priority_options(parser: CommandParser) -> None:
     )
 
 
-def parse_new_queue_and_priority(options: dict[str, Any]) -> dict[str, Any]:
-    """Parse `--to-queue` and `--to-priority` into a dict with the keys `queue` and `priority`.
+def parse_move_operation(options: dict[str, Any]) -> JobOperation:
+    """Return the operation that moves jobs to `--to-queue` and `--to-priority`.
 
     Raise a usage error if both options are missing or a value is invalid.
     """
     queue, priority = options["to_queue"], options["to_priority"]
     if queue is None and priority is None:
         raise usage_error("Specify --to-queue, --to-priority, or both.")
-    destination = {
-        "queue": queue,
-        "priority": None if priority is None else parse_integer("--to-priority", priority, PRIORITY),
-    }
+    if priority is not None:
+        priority = parse_integer("--to-priority", priority, PRIORITY)
     try:
-        validate_and_build_move_operation(**destination)
+        return validate_and_build_move_operation(queue, priority)
     except (TypeError, ValueError) as error:
         raise usage_error(f"--to-queue: {error}") from None
-    return destination
+
+
+def parse_cancel_operation(options: dict[str, Any]) -> JobOperation:
+    """Return the operation that cancels jobs. Unless forced, it stops no running job if `--state` excludes those."""
+    has_running = options["state"] is None or State.RUNNING in parse_states(options["state"])
+    return build_cancel_operation(force=options["force"], claims="any" if has_running else "none")
+
+
+def parse_reschedule_operation(options: dict[str, Any]) -> JobOperation:
+    """Return the operation that reschedules jobs to `--run-after`, or raise a usage error."""
+    run_after = parse_time("--run-after", options["run_after"])
+    try:
+        return build_reschedule_operation(validate_datetime_or_delay(run_after, name="--run-after"))
+    except ValueError as error:
+        raise usage_error(str(error)) from None
 
 
 def parse_limit_option(options: dict[str, Any], default: int | None = None) -> int | None:
@@ -189,6 +210,11 @@ def parse_job_id(text: str) -> int:
     if job_id is None:
         raise usage_error(f"A job ID must be a positive 64-bit integer, got {text!r}.")
     return job_id
+
+
+def parse_states(text: str) -> list[State]:
+    """Parse the value of `--state`, or raise a usage error."""
+    return [_parse_state(name) for name in text.split(",")]
 
 
 def _parse_state(name: str) -> State:

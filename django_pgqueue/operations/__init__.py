@@ -4,9 +4,10 @@ A job operation takes a job ID, a `TaskResult`, a `Job`, an iterable of them or 
 `OperationResult`. A job that is missing or in the wrong state does not raise an exception: the result explains
 why it was not changed. Every change to a job except deletion records an event with the actor's name.
 
-A queryset of `Job` selects its rows, whichever columns it returns. A queryset of another model must return job
-IDs, as `values_list("job_id", flat=True)` does, and its null values are ignored. A job that is given twice is
-changed once. All jobs must be in the same database. In async code, use `sync_to_async()`.
+A queryset of `Job` selects its rows, and raises `TypeError` if its `values()` or `values_list()` omits the primary
+key. A queryset of another model must return job IDs, as `values_list("job_id", flat=True)` does, and its null values
+are ignored. A job that is given twice is changed once. All jobs must be in the same database. In async code, use
+`sync_to_async()`.
 """
 
 from ..conf import Thresholds

@@ -99,6 +99,14 @@ def build_wrong_job_state_result(state: str) -> OperationResult:
     return build_job_unchanged_result(_WRONG_STATE_MESSAGES.get(state, f"the job is {state}"), state)
 
 
+def build_invalid_id_result(job: JobReference) -> OperationResult:
+    """Build the `OperationResult` that reports that no job could have the given ID."""
+    job_id = job if isinstance(job, int | str) else job.id
+    return build_job_unchanged_result(
+        f"the ID {job_id!r:.50} is invalid: a job ID is a positive 64-bit integer"
+    )
+
+
 MAX_REASONS = 10
 
 
@@ -136,12 +144,12 @@ def summarize_operation_results(results: Iterable[OperationResult]) -> Operation
 
 
 def _format_summary(outcomes: Counter[str], skipped: Mapping[str, int]) -> str:
-    text = "1 job changed" if outcomes.total() == 1 else f"{outcomes.total()} jobs changed"
+    text = "1 job changed" if outcomes.total() == 1 else f"{outcomes.total():,} jobs changed"
     if outcomes:
-        text += f" ({', '.join(f'{count} {outcome}' for outcome, count in outcomes.most_common())})"
+        text += f" ({', '.join(f'{count:,} {outcome}' for outcome, count in outcomes.most_common())})"
     elif not skipped:
         text += "; no jobs were selected"
-    return "; ".join([text, *(f"{count} skipped: {reason}" for reason, count in skipped.items())])
+    return "; ".join([text, *(f"{count:,} skipped: {reason}" for reason, count in skipped.items())])
 
 
 def is_single_job(value: object) -> TypeGuard[JobReference]:

@@ -18,18 +18,20 @@ the project's foreign keys.
 from __future__ import annotations
 
 import time
-from array import array
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import Model, ProtectedError, QuerySet, RestrictedError
+from django.db.models import ProtectedError, QuerySet, RestrictedError
 from django.utils.translation import gettext_noop
+from psycopg.errors import ForeignKeyViolation, RestrictViolation
 
 from .. import conf
-from ..constants import ALL_QUEUES, PRIORITY, State
-from ..db.routing import get_queue_database, iter_queue_databases
+from ..constants import ALL_QUEUES, FINISHED_STATES, PRIORITY, State
+from ..db.routing import iter_queue_databases
+from ..db.sql import OWN_STATEMENT
 from ..log import log_extra, logger
 from ..models import Event, Job, Prerequisite, Rejection
 from ..policies.workflows import unblock_or_cancel_dependents_on_commit
@@ -38,17 +40,17 @@ from .base import (
     JOB_NOT_FOUND,
     JobReference,
     OperationResult,
+    build_invalid_id_result,
     build_job_unchanged_result,
-    choose_job_database,
     get_job_id_and_database,
     is_single_job,
     summarize_operation_results,
     validate_datetime_or_delay,
 )
 from .queues import validate_queue_name
+from .selection import JobSelection, SelectedJob, is_job_queryset, read_selection
 from .transitions import (
     ANY_GENERATION,
-    FETCH_SIZE,
     RETRY_OPERATION,
     REVOKE_LEASE_OPERATION,
     RUN_NOW_OPERATION,
@@ -58,7 +60,6 @@ from .transitions import (
     build_cancel_operation,
     build_move_operation,
     build_reschedule_operation,
-    iter_job_generations,
 )
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ if TYPE_CHECKING:
 
 def cancel(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | None = None) -> OperationResult:
     """Cancel waiting jobs, and request that running jobs stop.
+
+    With a queryset of `Job`, a job that a worker starts after the queryset was read is skipped, unless `force` is true.
 
     Args:
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
@@ -86,7 +89,8 @@ def cancel(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | Non
     Example:
         `operations.cancel(42, by="alice")`
     """
-    return _apply_operation_to_jobs(build_cancel_operation(force=force), jobs, by, using)
+    operation = build_cancel_operation(force=force, claims="selected" if is_job_queryset(jobs) else "any")
+    return _apply_operation_to_jobs(operation, jobs, by, using)
 
 
 def retry(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> OperationResult:
@@ -227,8 +231,9 @@ def revoke_lease(
                 f"generation is required for a single job, got only {jobs!r:.100}. Pass the Job.generation"
                 " that you read, so that a newer claim keeps its lease."
             )
-        generation = ANY_GENERATION
-    elif not is_single_job(jobs):
+        selection = read_selection(jobs, using, trust_generations=True)
+        return _apply_operation_to_selection(REVOKE_LEASE_OPERATION, selection, by)
+    if not is_single_job(jobs):
         raise TypeError(
             f"generation={generation!r} applies to a single job, got {type(jobs).__name__}."
             " Omit generation, or make one call for each job."
@@ -239,52 +244,20 @@ def revoke_lease(
 def _apply_operation_to_jobs(
     operation: JobOperation, jobs: Jobs, by: str, using: str | None, generation: int = ANY_GENERATION
 ) -> OperationResult:
-    if is_single_job(jobs):
-        job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
-        if job_id is None:
-            return JOB_NOT_FOUND
-        return apply_operation_to_job(operation, job_id, generation=generation, by=str(by), using=using)
-    generations, using = _get_job_generations_and_database(
-        jobs, using, trust_instances=operation is REVOKE_LEASE_OPERATION
-    )
-    batches = apply_operation_in_batches(operation, generations, by=str(by), using=using)
-    return summarize_operation_results(result for batch in batches for result in batch.values())
+    if not is_single_job(jobs):
+        return _apply_operation_to_selection(operation, read_selection(jobs, using), by)
+    job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
+    if job_id is None:
+        return build_invalid_id_result(jobs)
+    return apply_operation_to_job(operation, job_id, generation=generation, by=str(by), using=using)
 
 
-def _get_job_generations_and_database(
-    jobs: Jobs, using: str | None, *, trust_instances: bool = False
-) -> tuple[Iterable[tuple[int, int]], str]:
-    """Convert a queryset or iterable of jobs to sorted `(job ID, claim counter)` pairs and a database alias.
-
-    IDs that match no job are kept, so that the operation can report them as skipped. Malformed IDs are
-    replaced with 0, which matches no job. With `trust_instances`, a `Job` instance keeps the counter that it was
-    loaded with.
-    """
-    databases = iter_queue_databases()
-    if isinstance(jobs, QuerySet) and issubclass(jobs.model, Job):
-        loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
-        using = choose_job_database("The queryset", loaded_from, using, databases)
-        return iter_job_generations(jobs, using), using
-    if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
-        jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
-    if isinstance(jobs, (QuerySet, bytes, bytearray, memoryview)) or not isinstance(jobs, Iterable):
-        raise TypeError(
-            f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
-            " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
-        )
-    jobs = list(jobs)
-    references = [get_job_id_and_database(job, using, databases) for job in jobs]
-    aliases = sorted({alias for _, alias in references}) or [get_queue_database(using)]
-    if len(aliases) > 1:
-        raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
-    ids = sorted({job_id or 0 for job_id, _ in references})
-    generations = dict.fromkeys(ids, 0)
-    for start in range(0, len(ids), FETCH_SIZE):
-        batch = Job.objects.using(aliases[0]).filter(pk__in=ids[start : start + FETCH_SIZE])
-        generations.update(batch.values_list("pk", "generation"))
-    if trust_instances:
-        generations.update((job.pk, job.generation) for job in jobs if isinstance(job, Job) and job.pk)
-    return generations.items(), aliases[0]
+def _apply_operation_to_selection(
+    operation: JobOperation, selection: JobSelection, by: str
+) -> OperationResult:
+    batches = apply_operation_in_batches(operation, selection, by=str(by), using=selection.using)
+    results = (result for batch in batches for result in batch.values())
+    return summarize_operation_results(chain(selection.invalid_ids, results))
 
 
 DELETE_BATCH_SIZE = 500
@@ -303,6 +276,9 @@ def delete(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Operatio
     The related records are a job's failures, events, rejected writes and results saved by `once()`. Jobs that
     wait for a deleted job are cancelled, unless they allow it to fail.
 
+    A job is skipped if it was finished when this function read it, or when its `Job` instance was loaded, and has been
+    retried and is unfinished now.
+
     Args:
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
         by: The name to include in the log message.
@@ -315,26 +291,30 @@ def delete(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Operatio
         TypeError: If `jobs` has the wrong type.
         ValueError: If the jobs' database is ambiguous.
     """
-    if is_single_job(jobs):
-        job_id, using = get_job_id_and_database(jobs, using, iter_queue_databases())
-        if job_id is None:
-            return JOB_NOT_FOUND
-        *_, last_batch = delete_in_batches([job_id], by=by, using=using)
-        return last_batch[job_id]
-    generations, using = _get_job_generations_and_database(jobs, using)
-    batches = delete_in_batches(array("q", (job_id for job_id, _ in generations)), by=by, using=using)
-    return summarize_operation_results(result for batch in batches for result in batch.values())
+    selection = read_selection([jobs] if is_single_job(jobs) else jobs, using)
+    batches = delete_in_batches(selection, by=by, using=selection.using)
+    results = chain(selection.invalid_ids, (result for batch in batches for result in batch.values()))
+    return list(results)[0] if is_single_job(jobs) else summarize_operation_results(results)
+
+
+def refuse_deletion(job: SelectedJob, state: str) -> OperationResult | None:
+    """Return why a selected job that is now in `state` must not be deleted, or `None` if it may be."""
+    if job.was_finished and state not in FINISHED_STATES:
+        return build_job_unchanged_result(
+            gettext_noop("the job has been retried since it was selected"), state
+        )
+    return JOB_RUNNING if state == State.RUNNING else None
 
 
 def delete_in_batches(
-    ids: Sequence[int],
+    jobs: Iterable[SelectedJob],
     *,
     by: str,
     using: str,
     keep_history: bool = False,
     on_delete: Callable[[list[Job]], object] = lambda jobs: None,
 ) -> Generator[Mapping[int, OperationResult]]:
-    """Delete jobs for `delete()` and the admin, and yield each committed batch's results.
+    """Delete jobs for `delete()`, the admin and the command, and yield the results of each transaction.
 
     `keep_history` keeps the jobs' `Event` and `Rejection` rows. `on_delete` is called with the deleted jobs at the
     end of each batch's transaction. Only their IDs and tasks are available.
@@ -343,62 +323,91 @@ def delete_in_batches(
     try:
         for pause in LOCK_RETRY_DELAYS:
             time.sleep(pause)
-            locked: list[int] = []
-            for start in range(0, len(ids), DELETE_BATCH_SIZE):
-                batch = ids[start : start + DELETE_BATCH_SIZE]
-                results = _delete_batch(batch, using, keep_history, on_delete)
-                locked += (job_id for job_id in batch if job_id not in results)
-                count += sum(result.changed for result in results.values())
-                yield results
+            locked: list[SelectedJob] = []
+            rest = iter(jobs)
+            while batch := {job.id: job for job in islice(rest, DELETE_BATCH_SIZE)}:
+                for results in _delete_unprotected_jobs(batch, using, keep_history, on_delete):
+                    batch = {job_id: job for job_id, job in batch.items() if job_id not in results}
+                    count += sum(result.changed for result in results.values())
+                    yield results
+                locked += batch.values()
             if not locked:
                 return
-            ids = locked
-        yield dict.fromkeys(ids, JOB_LOCKED)
+            jobs = locked
+        yield {job.id: JOB_LOCKED for job in jobs}
     finally:
         if count:  # A deletion has no event, so the log may be its only record.
             logger.info("%s jobs deleted by %s", count, by or "?", extra=log_extra("jobs_deleted"))
 
 
+def _delete_unprotected_jobs(
+    batch: Mapping[int, SelectedJob], using: str, keep_history: bool, on_delete: Callable[[list[Job]], object]
+) -> Iterator[dict[int, OperationResult]]:
+    """Delete jobs together, or one by one if a foreign key protects any. Yield the results of each transaction."""
+    try:
+        yield _delete_batch(batch, using, keep_history, on_delete)
+    except IntegrityError as error:
+        if not isinstance(error, ProtectedError | RestrictedError) and not isinstance(
+            error.__cause__, ForeignKeyViolation | RestrictViolation
+        ):
+            raise
+        if len(batch) == 1:
+            yield dict.fromkeys(batch, JOB_PROTECTED)
+        else:
+            for job in batch.values():
+                yield from _delete_unprotected_jobs({job.id: job}, using, keep_history, on_delete)
+
+
 def _delete_batch(
-    ids: Iterable[int], using: str, keep_history: bool, on_delete: Callable[[list[Job]], object]
+    batch: Mapping[int, SelectedJob], using: str, keep_history: bool, on_delete: Callable[[list[Job]], object]
 ) -> dict[int, OperationResult]:
     """Delete jobs in one transaction and return a result for each job ID.
 
     Rows are locked in ID order. Jobs that another transaction has locked are skipped and get no result.
     """
-    batch, jobs = list(ids), Job.objects.using(using)
-    try:
-        with transaction.atomic(using=using):
-            rows = jobs.filter(pk__in=batch).order_by("pk").select_for_update(skip_locked=True)
-            found = list(rows.only("task", "state", "has_dependents"))
-            deletable = [job for job in found if job.state != State.RUNNING]
-            deletable_ids = [job.pk for job in deletable]
-            jobs.filter(pk__in=deletable_ids).only("pk", "task").delete()
-            Prerequisite.objects.using(using).filter(job_id__in=deletable_ids).delete()
-            unblock_or_cancel_dependents_on_commit(
-                [job.pk for job in deletable if job.has_dependents], using=using
-            )
-            if not keep_history:
-                for records in (Event, Rejection):
-                    records.objects.using(using).filter(job_id__in=deletable_ids).delete()
-            # Check deferred constraints now. At the commit of an outer transaction, the error could not be
-            # handled here.
-            connections[using].check_constraints()
-            on_delete(deletable)  # Last, because a rollback would not undo its writes to another database.
-    except (ProtectedError, RestrictedError, IntegrityError):
-        if len(batch) == 1:
-            return {batch[0]: JOB_PROTECTED}
-        return {
-            pk: result
-            for job_id in batch
-            for pk, result in _delete_batch([job_id], using, keep_history, on_delete).items()
-        }
-    results = {job.pk: JOB_RUNNING for job in found} | dict.fromkeys(deletable_ids, DELETED)
-    if rest := set(batch) - results.keys():
-        results |= dict.fromkeys(
-            rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True)), JOB_NOT_FOUND
+    jobs = Job.objects.using(using)
+    with transaction.atomic(using=using):
+        rows = jobs.filter(pk__in=list(batch)).order_by("pk").select_for_update(skip_locked=True)
+        found = list(rows.only("task", "state", "has_dependents"))
+        results = {}
+        for job in found:
+            refusal = refuse_deletion(batch[job.pk], job.state)
+            results[job.pk] = DELETED if refusal is None else refusal
+        if rest := batch.keys() - results.keys():
+            missing_ids = rest.difference(jobs.filter(pk__in=rest).values_list("pk", flat=True))
+            results |= dict.fromkeys(missing_ids, JOB_NOT_FOUND)
+        deletable = [job for job in found if results[job.pk].changed]
+        deletable_ids = [job.pk for job in deletable]
+        jobs.filter(pk__in=deletable_ids).only("pk", "task").delete()
+        Prerequisite.objects.using(using).filter(job_id__in=deletable_ids).delete()
+        unblock_or_cancel_dependents_on_commit(
+            [job.pk for job in deletable if job.has_dependents], using=using
         )
+        if not keep_history:
+            for records in (Event, Rejection):
+                records.objects.using(using).filter(job_id__in=deletable_ids).delete()
+        _check_foreign_keys_to_jobs(using)
+        on_delete(deletable)  # Last, because a rollback would not undo its writes to another database.
     return results
+
+
+# SET CONSTRAINTS cannot name a constraint in a schema that the user may not use.
+DEFERRED_FOREIGN_KEYS = """
+    SELECT string_agg(connamespace::regnamespace || '.' || quote_ident(conname), ', ') FROM pg_constraint
+    WHERE confrelid = 'django_pgqueue_job'::regclass AND condeferred AND has_schema_privilege(connamespace, 'USAGE')
+"""
+
+
+def _check_foreign_keys_to_jobs(using: str) -> None:
+    """Check the deferred foreign keys to jobs now, because an outer transaction's commit would be too late.
+
+    The caller's other constraints may not hold yet, for example in the middle of a cascade.
+    """
+    with connections[using].cursor() as cursor:
+        cursor.execute(DEFERRED_FOREIGN_KEYS)
+        if names := cursor.fetchone()[0]:
+            cursor.execute(f"SET CONSTRAINTS {names} IMMEDIATE {OWN_STATEMENT}")
+            cursor.execute(f"SET CONSTRAINTS {names} DEFERRED {OWN_STATEMENT}")
 
 
 def validate_and_build_move_operation(queue: str | None, priority: int | None) -> JobOperation:

@@ -1,7 +1,8 @@
 """The state changes behind `operations.jobs` and the admin's job actions.
 
 Each transition is a compare-and-set on the job's state. One statement makes the change and records its event,
-so both are atomic in autocommit mode too. The event has the time at which the row lock was acquired.
+so both are atomic in autocommit mode too. The event has the time at which the row lock was acquired. An operation
+that has rules beyond the job's state is a subclass of `JobOperation`, below its statement.
 
 Each statement takes `ids` and locks the eligible rows by primary key, in id order. For each changed job it
 returns the id, the new state, the limit key, whether the job has dependents, and the callback that its
@@ -11,19 +12,19 @@ cancellation calls for, if any. `{wait}` is empty or `SKIP LOCKED`.
 from __future__ import annotations
 
 import time
-from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 from django.utils.translation import gettext_noop
 
 from ..constants import FINISHED_STATES, MAX_ACTOR, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.errors import is_lock_timeout, process_batch_isolating_errors, retry_on_conflict
+from ..db.errors import is_lock_timeout, retry_on_conflict
 from ..db.notify import notify_cancellation, notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, OWN_STATEMENT, fetch_all, ready_or_blocked_state_sql
@@ -44,9 +45,7 @@ from .base import (
     build_job_unchanged_result,
     build_wrong_job_state_result,
 )
-
-if TYPE_CHECKING:
-    from django.db.models import QuerySet
+from .selection import FETCH_SIZE, SelectedJob
 
 ANY_GENERATION = -1
 # The lock timeout for an operation on one job. A running job may hold its row lock for a long time.
@@ -55,16 +54,114 @@ LOCK_WAIT = timedelta(seconds=2)
 _MAX_TRIES = 50
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+class JobFacts(NamedTuple):
+    """What an operation reads about a job to explain why it cannot change the job."""
+
+    id: int
+    state: str
+    is_claimed_again: bool  # Since the job was selected.
+    details: Sequence[Any]  # The columns of the operation's `details_sql`.
+
+
+# Uses the primary key, without locks.
+READ_FACTS = """
+    SELECT j.id, j.state, j.generation, {details}
+    FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[])
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobOperation:
     """A change that an operator can make to jobs, such as cancelling or retrying them.
 
-    Holds the SQL statement, its parameters, and the job states in which the change is allowed.
+    Holds the SQL statement, its parameters, and the job states in which the change is allowed. In the methods,
+    `generations` maps each job ID to the job's generation (its claim counter) when it was selected.
     """
 
     statement: str
     states: tuple[State, ...]
     params: Mapping[str, Any] = field(default_factory=dict)
+    details_sql: ClassVar[str] = "NULL"
+
+    def apply(
+        self, generations: Mapping[int, int], *, by: str, using: str, wait: bool = False
+    ) -> dict[int, OperationResult]:
+        """Change jobs in the caller's transaction, and return the results by job ID.
+
+        Locked rows are skipped unless `wait` is true. A job that is missing from the results was locked or changed
+        concurrently, so the caller should repeat the operation for that job.
+        """
+        params = {**self.params, "by": sanitize_text(by[:MAX_ACTOR], MAX_ACTOR)}
+        results = _announce_changes(_execute(self.statement, generations, params, using, wait), using)
+        rest = _omit_jobs(generations, results)
+        facts = {job.id: job for job in self.read_facts(rest, using)}
+        for job_id in rest:
+            result = self.explain_refusal(facts[job_id]) if job_id in facts else JOB_NOT_FOUND
+            if result is not None:
+                results[job_id] = result
+        return results
+
+    def explain_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Return why the statement does not change the job, or `None` if nothing prevents the change now."""
+        return None if job.state in self.states else build_wrong_job_state_result(job.state)
+
+    def predict_unchanged_jobs(
+        self, generations: Mapping[int, int], using: str
+    ) -> dict[int, OperationResult]:
+        """Return the results of the jobs that would not change now, for a confirmation page or a dry run."""
+        results = {job.id: self.predict_refusal(job) for job in self.read_facts(generations, using)}
+        return {job_id: result for job_id, result in results.items() if result is not None}
+
+    def predict_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Return why a confirmation page or a dry run leaves the job out, or `None` if it counts the job."""
+        return self.explain_refusal(job)
+
+    def read_facts(self, generations: Mapping[int, int], using: str) -> Iterator[JobFacts]:
+        """Yield the facts of the jobs that still exist, in ID order."""
+        ids, statement = sorted(generations), READ_FACTS.format(details=self.details_sql)
+        for start in range(0, len(ids), FETCH_SIZE):
+            rows = fetch_all(statement, {"ids": ids[start : start + FETCH_SIZE]}, using)
+            for job_id, state, generation, *details in sorted(rows):
+                yield JobFacts(
+                    job_id, state, generations[job_id] not in (generation, ANY_GENERATION), details
+                )
+
+
+def _execute(
+    statement: str, generations: Mapping[int, int], params: Mapping[str, Any], using: str, wait: bool
+) -> list[Any]:
+    selection = {"ids": list(generations), "generations": list(generations.values())}
+    return fetch_all(statement.format(wait="" if wait else "SKIP LOCKED"), {**params, **selection}, using)
+
+
+def _announce_changes(rows: Sequence[Any], using: str) -> dict[int, OperationResult]:
+    """Tell the callbacks, dependents and workers about the rows that a statement returned, and build the results."""
+    results = {}
+    keys = set()  # Limit keys that may have gained capacity or a blocked job.
+    finished_ids = []
+    callbacks = []
+    for job_id, state, key, has_dependents, callback in rows:
+        results[job_id] = build_job_changed_result(state)
+        if key is not None:
+            keys.add(key)
+        if has_dependents and state in FINISHED_STATES:
+            finished_ids.append(job_id)
+        if callback is not None:
+            callbacks.append((job_id, state, callback))
+    enqueue_failure_callbacks(callbacks, using=using)
+    unblock_or_cancel_dependents_on_commit(finished_ids, using=using)
+    for state in {result.state for result in results.values()}:
+        if state == State.RUNNING:
+            notify_cancellation(using=using)
+        elif state != State.BLOCKED:
+            notify_workers_after_commit(state, using=using)
+    for key in sorted(keys):
+        notify_workers_after_commit(State.BLOCKED, using=using, key=key)
+    return results
+
+
+def _omit_jobs(generations: Mapping[int, int], results: Mapping[int, OperationResult]) -> dict[int, int]:
+    return {job_id: generation for job_id, generation in generations.items() if job_id not in results}
 
 
 # IS TRUE keeps the planner on the primary key. With stale statistics, it might read the whole index of a state.
@@ -78,9 +175,17 @@ _LOCK_JOBS = """MATERIALIZED (
 _INSERT_EVENTS = """INSERT INTO django_pgqueue_event
             (job_id, generation, previous_state, created_at, kind, actor, note)
         SELECT id, generation, was,"""
+_GENERATION_MATCHES = (
+    "(j.id, j.generation) IN (SELECT * FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[]))"
+)
+_CLAIMED_AGAIN = gettext_noop("the job has been claimed again")
 
+_CANCELLABLE = (
+    "j.state IN ('scheduled', 'blocked', 'ready') OR j.state = 'running' "
+    f"AND (%(claims)s::text = 'any' OR %(claims)s::text = 'selected' AND {_GENERATION_MATCHES})"
+)
 CANCEL = f"""
-    WITH held AS {_LOCK_JOBS.format(may="j.state IN ('scheduled', 'blocked', 'ready', 'running')")}, changed AS (
+    WITH held AS {_LOCK_JOBS.format(may=_CANCELLABLE)}, changed AS (
         UPDATE django_pgqueue_job AS j
         SET state = CASE WHEN j.state = 'running' THEN j.state ELSE 'cancelled' END,
             cancel_requested_at = COALESCE(j.cancel_requested_at, clock_timestamp()),
@@ -99,12 +204,40 @@ CANCEL = f"""
 """
 
 
-def build_cancel_operation(*, force: bool = False) -> JobOperation:
+class CancelOperation(JobOperation):
+    """Cancels jobs. Stopping a running job can kill it midway, so the operation stops only the chosen `claims`."""
+
+    details_sql = "j.cancel_requested_at IS NOT NULL"
+
+    def explain_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Also refuse a job that is running under a claim that the operator did not select."""
+        claims = self.params["claims"]
+        if job.state == State.RUNNING and (
+            claims == "none" or (claims == "selected" and job.is_claimed_again)
+        ):
+            return build_job_unchanged_result(
+                gettext_noop("the job has started since it was selected"), job.state
+            )
+        return super().explain_refusal(job)
+
+    def predict_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Also leave out a job for which the request would only be repeated."""
+        (is_requested,) = job.details
+        if job.state == State.RUNNING and is_requested and not self.params["force"]:
+            return build_job_unchanged_result(gettext_noop("cancellation was already requested"), job.state)
+        return self.explain_refusal(job)
+
+
+def build_cancel_operation(
+    *, force: bool = False, claims: Literal["any", "selected", "none"] = "any"
+) -> JobOperation:
     """Build the operation that cancels waiting jobs and asks running jobs to stop.
 
-    With `force`, running jobs are interrupted instead of stopping when they next check for cancellation.
+    `claims` says which running jobs to stop: any, those whose claim is the one that was selected, or none. With
+    `force`, any running job is interrupted instead of stopping when it next checks for cancellation.
     """
-    return JobOperation(statement=CANCEL, states=UNFINISHED_STATES, params={"force": force})
+    params = {"force": force, "claims": "any" if force else claims}
+    return CancelOperation(statement=CANCEL, states=UNFINISHED_STATES, params=params)
 
 
 def _build_rescheduled_expiry_sql(at: str) -> str:
@@ -171,9 +304,6 @@ def build_move_operation(*, queue: str | None = None, priority: int | None = Non
     return JobOperation(statement=MOVE, states=WAITING_STATES, params=params)
 
 
-_GENERATION_MATCHES = (
-    "(j.id, j.generation) IN (SELECT * FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[]))"
-)
 # Match only jobs that have not run again since they were selected. Otherwise, two operators retrying the same
 # failed jobs could run the fast ones twice. -1 is ANY_GENERATION.
 _RETRYABLE = (
@@ -208,7 +338,111 @@ RETRY = f"""
     SELECT id, state, limit_key, has_dependents, NULL FROM changed
 """
 
-RETRY_OPERATION = JobOperation(statement=RETRY, states=FINISHED_STATES)
+# An UPDATE has no ON CONFLICT clause, so a race for a unique key would raise an error and write it to the
+# server log. Instead, reserve the keys by inserting placeholder jobs, which RETRY deletes in the same
+# transaction. Other transactions never see a placeholder: they wait for the key and then find the retried
+# job. If several jobs share a key, the first gets it. Keys are inserted in sorted order, as elsewhere, to
+# avoid deadlocks. Uses pgqueue_job_unique_key.
+RESERVE_UNIQUE_KEYS = f"""
+    WITH held AS {_LOCK_JOBS.format(may=f"{_RETRYABLE} AND j.unique_key IS NOT NULL")}
+    INSERT INTO django_pgqueue_job (task, unique_key)
+    SELECT DISTINCT task, unique_key COLLATE "C" FROM held WHERE counts ORDER BY 1, 2
+    ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING RETURNING id
+"""
+
+# The direct and indirect dependents that were cancelled because of these jobs, rather than by an operator or
+# by expiry. The search continues through waiting jobs, which may have been locked when the others were
+# cancelled.
+CANCELLED_DEPENDENTS = f"""
+    WITH RECURSIVE met (id, is_over) AS (
+        SELECT unnest(%(ids)s::bigint[]), false
+        UNION
+        SELECT j.id, j.is_over FROM met {JOIN_DEPENDENTS.format("met")} CROSS JOIN LATERAL (
+            SELECT j.id, j.state = 'cancelled' FROM django_pgqueue_job AS j
+            WHERE j.id = p.job_id AND ({AWAITS_PREREQUISITES} OR j.state = 'cancelled'
+                AND j.cancel_requested_at IS NULL AND EXISTS (
+                SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.kind = 'prerequisite'))
+            OFFSET 0) AS j (id, is_over)
+    )
+    SELECT id FROM met WHERE is_over AND NOT id = ANY (%(ids)s::bigint[]) ORDER BY id
+"""
+
+
+class RetryOperation(JobOperation):
+    """Retries jobs whose prerequisites and unique keys allow it, together with their cancelled dependents."""
+
+    # The refusal of an integration, the unique key that a retry needs, and the job that has this key.
+    # Uses pgqueue_job_unique_key.
+    details_sql = f"""j.payload ->> 'retry_refusal',
+        CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN j.task || ' ' || j.unique_key END,
+        CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN
+            (SELECT o.id FROM django_pgqueue_job AS o
+             WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END"""
+
+    def apply(
+        self, generations: Mapping[int, int], *, by: str, using: str, wait: bool = False
+    ) -> dict[int, OperationResult]:
+        """Retry the jobs, except those with a prerequisite that would stay failed."""
+        refusals = self._refuse_failed_prerequisites(generations, using)
+        return refusals | self._retry_with_dependents(_omit_jobs(generations, refusals), by, using, wait)
+
+    def _retry_with_dependents(
+        self, generations: Mapping[int, int], by: str, using: str, wait: bool
+    ) -> dict[int, OperationResult]:
+        results = super().apply(generations, by=by, using=using, wait=wait)
+        if rest := _omit_jobs(generations, results):  # These jobs usually have unique keys.
+            placeholder_ids = [row[0] for row in _execute(RESERVE_UNIQUE_KEYS, rest, {}, using, wait)]
+            with_keys = replace(self, params={"placeholder_ids": placeholder_ids})
+            results |= JobOperation.apply(with_keys, rest, by=by, using=using, wait=wait)
+        retried_ids = [job_id for job_id, result in results.items() if result.changed]
+        if retried_ids and (rows := fetch_all(CANCELLED_DEPENDENTS, {"ids": retried_ids}, using)):
+            # Wait for locks, because a skipped dependent would never be retried.
+            self._retry_with_dependents({row[0]: ANY_GENERATION for row in rows}, by, using, wait=True)
+        return results
+
+    def explain_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Also refuse a job that has run again, that its integration protects, or whose unique key is taken."""
+        refusal, _key, holder = job.details
+        if job.state not in self.states:
+            return super().explain_refusal(job)
+        if refusal is not None:
+            return build_job_unchanged_result(refusal, job.state)
+        if job.is_claimed_again:
+            return build_job_unchanged_result(_CLAIMED_AGAIN, job.state)
+        return None if holder is None else self._refuse_taken_key(job, holder)
+
+    def predict_unchanged_jobs(
+        self, generations: Mapping[int, int], using: str
+    ) -> dict[int, OperationResult]:
+        """Also predict the failed prerequisites, and that the oldest of the jobs with one unique key takes it."""
+        results = self._refuse_failed_prerequisites(generations, using)
+        holders: dict[str, int] = {}
+        for job in self.read_facts(generations, using):
+            _refusal, key, _holder = job.details
+            if (result := self.explain_refusal(job)) is not None:
+                results[job.id] = result
+            elif key is not None and holders.setdefault(key, job.id) != job.id:
+                results[job.id] = self._refuse_taken_key(job, holders[key])
+        return results
+
+    @staticmethod
+    def _refuse_taken_key(job: JobFacts, holder: int) -> OperationResult:
+        message = gettext_noop("another unfinished job has the same unique key")
+        return build_job_unchanged_result(message, job.state, holder=holder)
+
+    @staticmethod
+    def _refuse_failed_prerequisites(ids: Iterable[int], using: str) -> dict[int, OperationResult]:
+        failed, deleted = (
+            gettext_noop("retry its prerequisite first"),
+            gettext_noop("a prerequisite was deleted"),
+        )
+        return {
+            job_id: build_job_unchanged_result(failed if state else deleted, prerequisite=need_id)
+            for job_id, (state, need_id) in find_failed_prerequisites(ids, using=using).items()
+        }
+
+
+RETRY_OPERATION = RetryOperation(statement=RETRY, states=FINISHED_STATES, params={"placeholder_ids": []})
 
 _IS_DEFERRED = "(j.state = 'scheduled' OR j.state = 'ready' AND j.run_after > statement_timestamp())"
 RUN_NOW = f"""
@@ -248,7 +482,24 @@ REVOKE_LEASE = f"""
     SELECT id, state, limit_key, has_dependents, callback FROM changed
 """
 
-REVOKE_LEASE_OPERATION = JobOperation(statement=REVOKE_LEASE, states=(State.RUNNING,))
+
+class RevokeLeaseOperation(JobOperation):
+    """Revokes the selected claims of running jobs."""
+
+    details_sql = "j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL"
+
+    def explain_refusal(self, job: JobFacts) -> OperationResult | None:
+        """Also refuse a newer claim, and a job that could not run again."""
+        (is_last_attempt,) = job.details
+        if job.state == State.RUNNING and job.is_claimed_again:
+            return build_job_unchanged_result(_CLAIMED_AGAIN, job.state)
+        if job.state == State.RUNNING and is_last_attempt:
+            message = gettext_noop("the job is in its last attempt; cancel it instead")
+            return build_job_unchanged_result(message, job.state)
+        return super().explain_refusal(job)
+
+
+REVOKE_LEASE_OPERATION = RevokeLeaseOperation(statement=REVOKE_LEASE, states=(State.RUNNING,))
 
 
 def apply_operation_to_job(
@@ -269,7 +520,7 @@ def apply_operation_to_job(
 
     def apply_in_transaction() -> Mapping[int, OperationResult]:
         with atomic_with_lock_timeout(using, LOCK_WAIT):
-            return apply_operation(operation, generations, by=by, using=using, wait=True)
+            return operation.apply(generations, by=by, using=using, wait=True)
 
     for _ in range(_MAX_TRIES):
         try:
@@ -282,226 +533,6 @@ def apply_operation_to_job(
             return result
         time.sleep(0.01)
     return JOB_LOCKED
-
-
-# An UPDATE has no ON CONFLICT clause, so a race for a unique key would raise an error and write it to the
-# server log. Instead, reserve the keys by inserting placeholder jobs, which RETRY deletes in the same
-# transaction. Other transactions never see a placeholder: they wait for the key and then find the retried
-# job. If several jobs share a key, the first gets it. Keys are inserted in sorted order, as elsewhere, to
-# avoid deadlocks. Uses pgqueue_job_unique_key.
-RESERVE_UNIQUE_KEYS = f"""
-    WITH held AS {_LOCK_JOBS.format(may=f"{_RETRYABLE} AND j.unique_key IS NOT NULL")}
-    INSERT INTO django_pgqueue_job (task, unique_key)
-    SELECT DISTINCT task, unique_key COLLATE "C" FROM held WHERE counts ORDER BY 1, 2
-    ON CONFLICT (task, unique_key) WHERE {HOLDS_UNIQUE_KEY} DO NOTHING RETURNING id
-"""
-
-
-def apply_operation(
-    operation: JobOperation, generations: Mapping[int, int], *, by: str, using: str, wait: bool = False
-) -> dict[int, OperationResult]:
-    """Apply an operation to jobs in the caller's transaction, and return the results by job ID.
-
-    `generations` maps each job ID to the expected value of the job's claim counter. Locked rows are skipped
-    unless `wait` is true. A job that is missing from the results was locked or changed concurrently, so the
-    caller should repeat the operation for that job.
-    """
-    refusals = _refuse_jobs_with_failed_prerequisites(operation, generations, using)
-    rest = {job_id: generation for job_id, generation in generations.items() if job_id not in refusals}
-    return refusals | _change_jobs(operation, rest, by=by, using=using, wait=wait)
-
-
-def _refuse_jobs_with_failed_prerequisites(
-    operation: JobOperation, ids: Iterable[int], using: str
-) -> dict[int, OperationResult]:
-    causes = find_failed_prerequisites(ids, using=using) if operation is RETRY_OPERATION else {}
-    failed, deleted = gettext_noop("retry its prerequisite first"), gettext_noop("a prerequisite was deleted")
-    return {
-        job_id: build_job_unchanged_result(failed if state else deleted, prerequisite=need_id)
-        for job_id, (state, need_id) in causes.items()
-    }
-
-
-def _change_jobs(
-    operation: JobOperation, generations: Mapping[int, int], *, by: str, using: str, wait: bool
-) -> dict[int, OperationResult]:
-    by = sanitize_text(by[:MAX_ACTOR], MAX_ACTOR)
-    params = {**operation.params, "by": by, "placeholder_ids": []}
-    keys: set[str] = set()  # Limit keys that may have gained capacity or a blocked job.
-    with connections[using].cursor() as cursor:
-        results = _execute_job_state_change(
-            cursor, operation, generations, params, keys, wait=wait, using=using
-        )
-        remaining = {
-            job_id: generation for job_id, generation in generations.items() if job_id not in results
-        }
-        if remaining and operation is RETRY_OPERATION:  # These jobs usually have unique keys.
-            cursor.execute(
-                RESERVE_UNIQUE_KEYS.format(wait=_get_skip_locked_clause(wait)),
-                _build_job_selection_params(remaining),
-            )
-            params["placeholder_ids"] = [row[0] for row in cursor.fetchall()]
-            results |= _execute_job_state_change(
-                cursor, operation, remaining, params, keys, wait=wait, using=using
-            )
-        dependents = _get_cancelled_dependents(cursor, results) if operation is RETRY_OPERATION else {}
-    if dependents:  # Wait for locks, because a skipped dependent would never be retried.
-        _change_jobs(RETRY_OPERATION, dependents, by=by, using=using, wait=True)
-    for state in {result.state for result in results.values() if result.changed}:
-        if state == State.RUNNING:
-            notify_cancellation(using=using)
-        elif state != State.BLOCKED:
-            notify_workers_after_commit(state, using=using)
-    for key in sorted(keys):
-        notify_workers_after_commit(State.BLOCKED, using=using, key=key)
-    return results
-
-
-# The details that explain why jobs were not changed, including whether the attempt is the last and which job
-# has the unique key. The second column is the key that a retry needs.
-# Uses the primary key and pgqueue_job_unique_key, without locks.
-UNCHANGED_JOBS = f"""
-    SELECT j.id, CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN j.task || ' ' || j.unique_key END,
-           j.state, j.generation, j.attempts >= j.max_attempts AND j.cancel_requested_at IS NULL,
-           CASE WHEN j.unique_until_start IS NULL OR j.started_at IS NULL THEN
-               (SELECT o.id FROM django_pgqueue_job AS o
-                WHERE o.task = j.task AND o.unique_key = j.unique_key AND o.id <> j.id AND {HOLDS_UNIQUE_KEY}) END,
-           CASE WHEN %(is_retry)s THEN j.payload ->> 'retry_refusal' END
-    FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[])
-"""
-
-
-def predict_unchanged_jobs(
-    operation: JobOperation, ids: Sequence[int], using: str
-) -> dict[int, OperationResult]:
-    """Return the results of the jobs that an operation would skip now, for a confirmation page or a dry run."""
-    results = _refuse_jobs_with_failed_prerequisites(operation, ids, using)
-    holders: dict[str, int] = {}
-    for start in range(0, len(ids), FETCH_SIZE):
-        params = {"ids": list(ids[start : start + FETCH_SIZE]), "is_retry": operation is RETRY_OPERATION}
-        for job_id, key, state, generation, is_last, holder, refusal in sorted(
-            fetch_all(UNCHANGED_JOBS, params, using)
-        ):
-            result = _explain_why_job_is_unchanged(
-                operation, generation, state, generation, is_last, holder or holders.get(key), refusal
-            )
-            if result is not None:
-                results[job_id] = result
-            elif key is not None:
-                holders[key] = job_id
-    return results
-
-
-def _execute_job_state_change(
-    cursor: Any,
-    operation: JobOperation,
-    generations: Mapping[int, int],
-    params: Mapping[str, Any],
-    keys: set[str],
-    *,
-    wait: bool,
-    using: str,
-) -> dict[int, OperationResult]:
-    cursor.execute(
-        operation.statement.format(wait=_get_skip_locked_clause(wait)),
-        {**params, **_build_job_selection_params(generations)},
-    )
-    results = {}
-    finished_ids = []
-    callbacks = []
-    for job_id, state, key, has_dependents, callback in cursor.fetchall():
-        results[job_id] = build_job_changed_result(state)
-        if key is not None:
-            keys.add(key)
-        if has_dependents and state in FINISHED_STATES:
-            finished_ids.append(job_id)
-        if callback is not None:
-            callbacks.append((job_id, state, callback))
-    enqueue_failure_callbacks(callbacks, using=using)
-    unblock_or_cancel_dependents_on_commit(finished_ids, using=using)
-    rest = [job_id for job_id in generations if job_id not in results]
-    if rest:
-        cursor.execute(UNCHANGED_JOBS, {"ids": rest, "is_retry": operation is RETRY_OPERATION})
-        rows = {row[0]: row[2:] for row in cursor.fetchall()}
-        for job_id in rest:
-            result = (
-                _explain_why_job_is_unchanged(operation, generations[job_id], *rows[job_id])
-                if job_id in rows
-                else JOB_NOT_FOUND
-            )
-            if result is not None:
-                results[job_id] = result
-    return results
-
-
-# The direct and indirect dependents that were cancelled because of these jobs, rather than by an operator or
-# by expiry. The search continues through waiting jobs, which may have been locked when the others were
-# cancelled.
-CANCELLED_DEPENDENTS = f"""
-    WITH RECURSIVE met (id, is_over) AS (
-        SELECT unnest(%(ids)s::bigint[]), false
-        UNION
-        SELECT j.id, j.is_over FROM met {JOIN_DEPENDENTS.format("met")} CROSS JOIN LATERAL (
-            SELECT j.id, j.state = 'cancelled' FROM django_pgqueue_job AS j
-            WHERE j.id = p.job_id AND ({AWAITS_PREREQUISITES} OR j.state = 'cancelled'
-                AND j.cancel_requested_at IS NULL AND EXISTS (
-                SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.kind = 'prerequisite'))
-            OFFSET 0) AS j (id, is_over)
-    )
-    SELECT id FROM met WHERE is_over AND NOT id = ANY (%(ids)s::bigint[]) ORDER BY id
-"""
-
-
-def _get_cancelled_dependents(cursor: Any, results: Mapping[int, OperationResult]) -> dict[int, int]:
-    """Find the jobs that were cancelled because they depend on the jobs now being retried.
-
-    The caller retries these dependent jobs too. Their IDs are the keys of the returned dictionary.
-    """
-    retried = [job_id for job_id, result in results.items() if result.changed]
-    if retried:
-        cursor.execute(CANCELLED_DEPENDENTS, {"ids": retried})
-    return {row[0]: ANY_GENERATION for row in cursor.fetchall()} if retried else {}
-
-
-def _build_job_selection_params(generations: Mapping[int, int]) -> dict[str, list[int]]:
-    return {"ids": list(generations), "generations": list(generations.values())}
-
-
-def _get_skip_locked_clause(wait: bool) -> str:
-    return "" if wait else "SKIP LOCKED"
-
-
-def _explain_why_job_is_unchanged(
-    operation: JobOperation,
-    expected_generation: int,
-    state: str,
-    generation: int,
-    is_last_attempt: bool,
-    holder: int | None,
-    retry_refusal: str | None,
-) -> OperationResult | None:
-    """Return a result that explains why an operation did not change a job.
-
-    Return `None` if nothing prevents the change now, so that the caller tries again.
-    """
-    if state not in operation.states:
-        return build_wrong_job_state_result(state)
-    if retry_refusal is not None:
-        return build_job_unchanged_result(retry_refusal, state)
-    if operation in (RETRY_OPERATION, REVOKE_LEASE_OPERATION) and expected_generation not in (
-        generation,
-        ANY_GENERATION,
-    ):
-        return build_job_unchanged_result(gettext_noop("the job has been claimed again"), state)
-    if operation is RETRY_OPERATION and holder is not None:
-        return build_job_unchanged_result(
-            gettext_noop("another unfinished job has the same unique key"), state, holder=holder
-        )
-    if operation is REVOKE_LEASE_OPERATION and is_last_attempt:
-        return build_job_unchanged_result(
-            gettext_noop("the job is in its last attempt; cancel it instead"), state
-        )
-    return None
 
 
 @contextmanager
@@ -535,7 +566,6 @@ def is_unique_key_lock_timeout(error: BaseException) -> bool:
     return is_lock_timeout(error) and "inserting index tuple" in f"{getattr(diagnostics, 'context', '')}"
 
 
-FETCH_SIZE = 10_000
 BATCH_SIZE = 1_000
 # How long to retry locked rows after all other rows have been processed.
 LOCK_RETRY_PERIOD = timedelta(seconds=10)
@@ -546,95 +576,65 @@ MAX_BISECT_SECONDS = 3.0
 MAX_LOCKED_JOBS = 100_000
 
 
-def iter_job_generations(queryset: QuerySet[Any, Any], using: str) -> Iterator[tuple[int, int]]:
-    """Yield the ID and generation (claim counter) of each job in a queryset, in ID order.
-
-    All rows are read before the first is yielded, because the caller's changes to jobs could alter which rows
-    the queryset matches. This normally takes 16 bytes of memory per job and leaves no cursor open.
-    """
-    rows = queryset.using(using).values_list("pk", "generation")
-    if rows.query.is_sliced or rows.query.distinct_fields or rows.query.combinator:
-        yield from sorted(set(rows))
-        return
-    rows = rows.order_by("pk")
-    rows.query.standard_ordering = True  # order_by() does not undo reverse().
-    pairs = array("q")
-    # Behind a connection pooler, a server-side cursor only works inside a transaction.
-    with transaction.atomic(using=using):
-        for job_id, generation in rows.iterator(chunk_size=FETCH_SIZE):
-            if not pairs or pairs[-2] != job_id:  # A join can return duplicates.
-                pairs.extend((job_id, generation))
-    numbers = iter(pairs)
-    yield from zip(numbers, numbers, strict=True)
-
-
 def apply_operation_in_batches(
     operation: JobOperation,
-    generations: Iterable[tuple[int, int]],
+    jobs: Iterable[SelectedJob],
     *,
     by: str,
     using: str,
     within: timedelta = LOCK_RETRY_PERIOD,
-) -> Iterator[Mapping[int, OperationResult]]:
-    """Apply an operation, such as cancel or retry, to jobs in batches. Yield each committed batch's results.
+) -> Generator[Mapping[int, OperationResult]]:
+    """Apply an operation, such as cancel or retry, to jobs in batches. Yield the results of each transaction.
 
     Locked jobs are skipped at first and tried again at the end, until the timeout `within` has passed.
     """
     waiting: dict[int, int] = {}
-    rest = iter(generations)
+    rest = ((job.id, job.generation) for job in jobs)
     while batch := dict(islice(rest, BATCH_SIZE)):
-        results = _apply_operation_to_batch(operation, batch, by, using)
-        busy = {job_id: generation for job_id, generation in batch.items() if job_id not in results}
+        for results in _apply_operation_to_batch(operation, list(batch.items()), by, using):
+            batch = _omit_jobs(batch, results)
+            yield results
         if len(waiting) < MAX_LOCKED_JOBS:
-            waiting |= busy
+            waiting |= batch
         else:
-            results = {**results, **dict.fromkeys(busy, JOB_LOCKED)}
-        yield results
+            yield dict.fromkeys(batch, JOB_LOCKED)
     deadline, pause = time.monotonic() + within.total_seconds(), 0.01
     while waiting and time.monotonic() < deadline:
         time.sleep(pause)
         pause = min(pause * 2, 0.5)
         pending = iter(list(waiting.items()))
-        while batch := dict(islice(pending, BATCH_SIZE)):
-            results = _apply_operation_to_batch(operation, batch, by, using)
-            for job_id in results:
-                del waiting[job_id]
-            yield results
+        while locked := list(islice(pending, BATCH_SIZE)):
+            for results in _apply_operation_to_batch(operation, locked, by, using):
+                for job_id in results:
+                    del waiting[job_id]
+                yield results
     if waiting:
         yield dict.fromkeys(waiting, JOB_LOCKED)
 
 
 def _apply_operation_to_batch(
-    operation: JobOperation, batch: Mapping[int, int], by: str, using: str
-) -> Mapping[int, OperationResult]:
-    """Apply an operation to a batch of jobs and return the results by job ID.
+    operation: JobOperation, batch: Sequence[tuple[int, int]], by: str, using: str
+) -> Iterator[Mapping[int, OperationResult]]:
+    """Apply an operation to pairs of job ID and generation, and yield the results of each transaction.
 
     Locked jobs get no result, and the caller tries them again later. SKIP LOCKED cannot skip a job whose
     unique key another transaction is inserting. If such a job causes a lock timeout, the batch is split in
     half repeatedly so that the other jobs can be changed.
     """
-    results: dict[int, OperationResult] = {}
-    deadline = None
 
-    def apply_operation_with_lock_timeout(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
+    def apply_in_transaction(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
         with atomic_with_lock_timeout(using, BATCH_LOCK_TIMEOUT):
-            return apply_operation(operation, dict(part), by=by, using=using)
+            return operation.apply(dict(part), by=by, using=using)
 
-    def apply_operation_unless_locked(part: Sequence[tuple[int, int]]) -> None:
-        nonlocal deadline
+    parts, deadline = [batch], None
+    while parts:
+        part = parts.pop()
         try:
-            results.update(run_with_conflict_retry(lambda: apply_operation_with_lock_timeout(part), using))
+            results = run_with_conflict_retry(partial(apply_in_transaction, part), using)
         except DatabaseError as error:
-            deadline = deadline or time.monotonic() + MAX_BISECT_SECONDS
-            if not is_lock_timeout(error) or (
-                is_unique_key_lock_timeout(error) and time.monotonic() <= deadline
-            ):
+            if not is_lock_timeout(error):
                 raise
-
-    process_batch_isolating_errors(
-        apply_operation_unless_locked,
-        list(batch.items()),
-        lambda job, error: None,
-        split_on=is_unique_key_lock_timeout,
-    )
-    return results
+            results, deadline = {}, deadline or time.monotonic() + MAX_BISECT_SECONDS
+            if len(part) > 1 and is_unique_key_lock_timeout(error) and time.monotonic() <= deadline:
+                parts += part[len(part) // 2 :], part[: len(part) // 2]
+        yield results

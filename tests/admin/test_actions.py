@@ -15,7 +15,6 @@ from django.test import Client
 
 from django_pgqueue.admin import actions
 from django_pgqueue.models import Event, Job
-from django_pgqueue.operations import transitions
 from tests.admin.helpers import get_form_data, get_page_text
 
 JOBS = "/admin/django_pgqueue/job/"
@@ -179,7 +178,7 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
         )
         not_reached = Job.objects.filter(state="failed").count()
         assert not_reached < remaining
-        assert messages[0] == f"Retry: {remaining - not_reached} jobs changed: ready."
+        assert messages[0] == f"Retry: {remaining - not_reached:,} jobs changed: ready."
         assert len(messages) == (2 if not_reached else 1)
         remaining = not_reached
     assert (
@@ -205,12 +204,14 @@ def test_select_all_includes_the_jobs_that_a_long_list_leaves_out(
     ) == ["Retry: 100 jobs changed: ready."]
 
 
-def test_action_stops_at_time_limit_and_counts_remaining_jobs(make_job: MakeJob) -> None:
-    jobs = [make_job("failed").pk for _ in range(3)]
-    replies, not_reached = actions.apply_operation_within_time_limit(
-        transitions.RETRY_OPERATION, jobs, time_limit=timedelta(seconds=-1)
-    )
-    assert (replies, not_reached) == ({}, 3)
+def test_action_stops_at_time_limit_and_counts_remaining_jobs(
+    superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(actions, "REQUEST_TIME_LIMIT", timedelta(seconds=-1))
+    assert run_action(superuser_client, "retry_jobs", *(make_job("failed") for _ in range(3))) == [
+        "Retry: 3 jobs were not processed within the time limit; run the action again."
+    ]
+    assert not Job.objects.ready().exists()
 
 
 @pytest.fixture

@@ -152,7 +152,7 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
     }
     page = superuser_client.post(url, data)
     text = page.content.decode()
-    assert "delete 5000 jobs with their failures" in text
+    assert "delete 5,000 jobs with their failures" in text
     assert text.count('name="_selected_action"') == 1
     assert len(text) < 30_000
     started = time.monotonic()
@@ -164,7 +164,7 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
     }
     response = superuser_client.post(url, confirmed, follow=True)
     assert time.monotonic() - started < 20
-    assert [str(message) for message in response.context["messages"]] == ["5000 jobs deleted."]
+    assert [str(message) for message in response.context["messages"]] == ["5,000 jobs deleted."]
     assert list(Job.objects.all()) == [kept]
     assert Failure.objects.count() == 0
 

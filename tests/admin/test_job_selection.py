@@ -366,12 +366,12 @@ def test_one_customers_flood_is_cancelled_exactly(
     # Whether these searches finish within the default limit depends on the machine's speed.
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))
     if finished:
-        assert "Cancel 12000 jobs?" in get_page_text(
+        assert "Cancel 12,000 jobs?" in get_page_text(
             select_all(superuser_client, f"?task={export.module_path}&q=customer_id=4")
         )
     query = f"?state={state}&q=customer_id=4"
     confirmation = select_all(superuser_client, query)
-    assert "Cancel 12000 jobs?" in get_page_text(confirmation)
+    assert "Cancel 12,000 jobs?" in get_page_text(confirmation)
     superuser_client.post(JOBS + query, get_form_data(confirmation))
     cancelled = list(Job.objects.filter(state="cancelled").values_list("payload", flat=True))
     assert [(call["args"] or [call["kwargs"]["customer_id"]])[0] for call in cancelled] == [4] * 12_000

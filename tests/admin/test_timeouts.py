@@ -7,6 +7,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.db import connection, connections
 from django.test import Client
 
@@ -129,12 +130,25 @@ def test_action_commits_each_batch(
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     insert_jobs(6)
     transaction_ids = set()
-    apply_operation = transitions.apply_operation
+    apply_operation = transitions.JobOperation.apply
 
     def record_transaction(*args: Any, **kwargs: Any) -> Any:
         transaction_ids.add(connection.connection.execute("SELECT txid_current()").fetchone())
         return apply_operation(*args, **kwargs)
 
-    monkeypatch.setattr(transitions, "apply_operation", record_transaction)
+    monkeypatch.setattr(transitions.JobOperation, "apply", record_transaction)
     superuser_client.post(f"{APP}job/", {**SELECT_ALL, "post": "yes"})
     assert Job.objects.filter(state="ready").count() == 6 and len(transaction_ids) == 3
+
+
+@pytest.mark.django_db(transaction=True)
+def test_action_that_times_out_midway_logs_the_changed_jobs(
+    superuser_client: Client, make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transitions, "BATCH_SIZE", 1)
+    first, second = make_job("failed", generation=7), make_job("failed", generation=8)
+    with time_out("WITH held AS", "'generations': [8]"):
+        page = superuser_client.post(f"{APP}job/", {**SELECT_ALL, "post": "yes"})
+    assert "check its result" in get_page_text(page)
+    assert Job.objects.get(state="failed") == second
+    assert list(LogEntry.objects.values_list("object_id", "change_message")) == [(str(first.pk), "Retry")]

@@ -20,7 +20,7 @@ from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
-from django_pgqueue.operations import transitions
+from django_pgqueue.operations import selection, transitions
 from testproject import consumer
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import succeed
@@ -53,7 +53,7 @@ def test_job_read_from_replica_is_updated_in_queue_database() -> None:
 
 
 def test_retrying_unknown_job_id_reports_that_job_does_not_exist() -> None:
-    for name in (987654321, "987654321", "5b1f-no-number", 2**70):
+    for name in (987654321, "987654321"):
         reply = operations.retry(name)
         assert (bool(reply), str(reply), reply.state) == (False, "the job no longer exists", "")
     with pytest.raises(TypeError, match="job ID, TaskResult or Job instance, got None"):
@@ -240,7 +240,7 @@ def test_lock_timeout_is_reported_without_breaking_caller_transaction(
 
 def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 4)
-    monkeypatch.setattr(transitions, "FETCH_SIZE", 7)
+    monkeypatch.setattr(selection, "FETCH_SIZE", 7)
     new_jobs(3, queue="held")
     held = claim.claim(worker="A", size=ClaimSize(limit=3))
     consumer.complete(held[0])
@@ -293,7 +293,7 @@ def test_bulk_operation_selects_its_jobs_before_changing_any(
     jobs: Callable[[], QuerySet[Job]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
-    monkeypatch.setattr(transitions, "FETCH_SIZE", 2)
+    monkeypatch.setattr(selection, "FETCH_SIZE", 2)
     ids = new_jobs(9)
     assert operations.cancel(jobs()).changed == count
     assert set(Job.objects.ready().values_list("pk", flat=True)) == set(ids[count:])
@@ -321,7 +321,10 @@ def test_bulk_operation_accepts_list_and_reports_unknown_ids(
     first, second, third, unselected = new_jobs(4, **columns)
     assert operation([], **options).changed == 0
     summary = operation([row(third), str(second), first, first, unselected + 1000, "x"], **options)
-    assert (summary.changed, summary.skipped) == (3, {"no longer exists": 2})
+    assert (summary.changed, summary.skipped) == (
+        3,
+        {"no longer exists": 1, "the ID 'x' is invalid: a job ID is a positive 64-bit integer": 1},
+    )
 
 
 def test_bulk_operation_accepts_results_of_bulk_enqueue() -> None:
@@ -363,7 +366,7 @@ def test_string_is_one_id_and_not_an_iterable_of_digits(operation: Any) -> None:
         pytest.param(lambda job_id: job_id, id="id"),
         pytest.param(lambda job_id: (each for each in [job_id, str(job_id), row(job_id)]), id="generator"),
         pytest.param(lambda job_id: Job.objects.values_list("pk", flat=True)[:1], id="sliced-ids"),
-        pytest.param(lambda job_id: Job.objects.values("task"), id="values"),
+        pytest.param(lambda job_id: Job.objects.values("task", "id"), id="values"),
     ],
 )
 def test_result_has_the_same_counts_however_the_job_is_given(select: Any) -> None:
@@ -411,13 +414,14 @@ def test_revoking_several_leases_skips_job_that_is_claimed_again(monkeypatch: py
     first, second = new_jobs(2, max_attempts=3)
     claim.claim(worker="A", size=ClaimSize(limit=2))
 
-    def reclaim_after_reading(*args: Any) -> list[tuple[int, int]]:
-        generations = list(transitions.iter_job_generations(*args))
+    def reclaim_after_reading(*args: Any) -> selection.JobSelection:
+        jobs = read_queryset(*args)
         expire(second)
         reclaim.reclaim(worker="B")
-        return generations
+        return jobs
 
-    monkeypatch.setattr(operations_jobs, "iter_job_generations", reclaim_after_reading)
+    read_queryset = selection.read_queryset
+    monkeypatch.setattr(selection, "read_queryset", reclaim_after_reading)
     assert operations.revoke_lease(Job.objects.all()).skipped == {"has been claimed again": 1}
     assert (row(first).state, row(second).state) == ("ready", "running")
 

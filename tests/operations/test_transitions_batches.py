@@ -11,6 +11,7 @@ from django.db import transaction
 from django_pgqueue import operations
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
+from django_pgqueue.operations.selection import SelectedJob, read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
 from tests.support.rows import build_job_pruner, prune_until_done
 from tests.support.tools import DatabaseThread, new_job, new_jobs, row, session, wait_until_blocked
@@ -22,7 +23,7 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 
 def apply_to_all_jobs(operation: JobOperation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Apply the operation to all jobs and count the result messages."""
-    job_keys = transitions.iter_job_generations(Job.objects.all(), "default")
+    job_keys = read_queryset(Job.objects.all(), "default")
     batches = transitions.apply_operation_in_batches(
         operation, job_keys, by="", using="default", within=within
     )
@@ -76,7 +77,7 @@ def test_bulk_operation_processes_locked_jobs_last() -> None:
         batches = iter(
             transitions.apply_operation_in_batches(
                 build_cancel_operation(),
-                [(job_id, 0) for job_id in (locked, *others)],
+                [SelectedJob(job_id, 0, was_finished=False) for job_id in (locked, *others)],
                 by="",
                 using="default",
                 within=timedelta(seconds=60),
@@ -103,7 +104,7 @@ def test_rows_that_stay_locked_are_reported_without_blocking() -> None:
 def test_concurrently_pruned_jobs_are_reported_as_missing() -> None:
     old = [create_failed_job() for _ in range(3)]
     retained = create_failed_job()
-    job_keys = [(job_id, 0) for job_id in (*old, retained)]
+    job_keys = [SelectedJob(job_id, 0, was_finished=False) for job_id in (*old, retained)]
     Job.objects.filter(pk=retained).update(finished_at="2200-01-01T00:00Z")
     prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
     (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
@@ -114,7 +115,7 @@ def test_batches_commit_separately_unless_inside_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
-    job_keys = [(job_id, 0) for job_id in new_jobs(4)]
+    job_keys = [SelectedJob(job_id, 0, was_finished=False) for job_id in new_jobs(4)]
     batches = transitions.apply_operation_in_batches(
         build_cancel_operation(), job_keys, by="", using="default"
     )
@@ -128,5 +129,5 @@ def test_batches_commit_separately_unless_inside_transaction(
 
 def test_jobs_of_a_reversed_queryset_are_selected_in_id_order() -> None:
     ids = new_jobs(3)
-    selected = transitions.iter_job_generations(Job.objects.reverse(), "default")
-    assert [job_id for job_id, _generation in selected] == ids
+    selected = read_queryset(Job.objects.reverse(), "default")
+    assert [job.id for job in selected] == ids

@@ -109,6 +109,21 @@ def session(name: str = "second session") -> Iterator[psycopg.Connection]:
                 opened.rollback()
 
 
+@contextmanager
+def before_first_lock(change: Callable[[], object]) -> Iterator[None]:
+    """Commit `change` on another connection after an operation has selected its jobs, and before it locks any."""
+    pending = [change]
+
+    def wrapper(execute: Any, sql: str, *args: Any) -> Any:
+        if pending and "FOR UPDATE" in sql:
+            DatabaseThread(pending.pop()).result()
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(wrapper):
+        yield
+    assert not pending
+
+
 def wait_until_blocked(pid: int) -> None:
     """Wait until the PostgreSQL backend with this PID is blocked on a lock."""
 

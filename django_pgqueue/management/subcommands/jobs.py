@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+import signal
+import threading
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
@@ -15,8 +19,16 @@ from django.utils import translation
 from django.utils.text import capfirst
 
 from ... import operations
-from ...constants import PARENT_JOB_HEADER, UNFINISHED_STATES, WAITING_STATES, State, parse_row_id
+from ...constants import (
+    FINISHED_STATES,
+    PARENT_JOB_HEADER,
+    UNFINISHED_STATES,
+    WAITING_STATES,
+    State,
+    parse_row_id,
+)
 from ...db.connections import enable_autocommit
+from ...db.routing import format_command
 from ...log import escape_unprintable
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
@@ -25,8 +37,9 @@ from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import AttemptRecord, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...operations import transitions
-from ...operations.base import summarize_operation_results
-from ...operations.jobs import JOB_RUNNING
+from ...operations.base import JOB_NOT_FOUND, OperationResult, summarize_operation_results
+from ...operations.jobs import JOB_RUNNING, delete_in_batches
+from ...operations.selection import JobSelection, read_queryset
 from ...redaction import REDACTED, redact_secrets
 from .. import filters
 from ..base import (
@@ -84,10 +97,11 @@ UNKNOWN_TIME = "?"
 class BulkJobAction(NamedTuple):
     """The definition of a `pgqueue jobs` action that changes jobs, such as `retry` or `cancel`.
 
-    The action selects jobs in `default_states` unless the user passes job IDs or `--state`.
+    The action selects jobs in `default_states` unless the user passes job IDs or `--state`. `build_operation` takes
+    the command's options. Deletion has none, because it is not a change of state.
     """
 
-    operation: Callable[..., operations.OperationResult]
+    build_operation: Callable[[dict[str, Any]], transitions.JobOperation] | None
     default_states: tuple[State, ...]
     help: str
     examples: tuple[str, ...]
@@ -95,51 +109,49 @@ class BulkJobAction(NamedTuple):
 
 BULK_ACTIONS = {
     "cancel": BulkJobAction(
-        operations.cancel,
+        filters.parse_cancel_operation,
         UNFINISHED_STATES,
         "Cancel waiting jobs, and request cancellation of running jobs.",
         ("42 --force", "--where customer_id=4", "--queue-name emails --dry-run"),
     ),
     "retry": BulkJobAction(
-        operations.retry,
+        lambda options: transitions.RETRY_OPERATION,
         (State.FAILED,),
         "Run finished jobs again, with a full set of attempts. Jobs that succeeded require --state done.",
-        ("42 43", "--task send_receipt"),
+        ("42 43", "--task send_receipt --finished-within 12h"),
     ),
     "run-now": BulkJobAction(
-        operations.run_now, (State.SCHEDULED,), "Make scheduled jobs ready immediately.", ("42",)
+        lambda options: transitions.RUN_NOW_OPERATION,
+        (State.SCHEDULED,),
+        "Make scheduled jobs ready immediately.",
+        ("42",),
     ),
     "reschedule": BulkJobAction(
-        operations.reschedule, WAITING_STATES, "Change when waiting jobs run.", ("42 --run-after 2h",)
+        filters.parse_reschedule_operation,
+        WAITING_STATES,
+        "Change when waiting jobs run.",
+        ("42 --run-after 2h",),
     ),
     "move": BulkJobAction(
-        operations.move,
+        filters.parse_move_operation,
         WAITING_STATES,
         "Change the queue or priority of waiting jobs.",
         ("42 --to-priority 10", "--queue-name default --to-queue reports"),
     ),
     "revoke-lease": BulkJobAction(
-        operations.revoke_lease,
+        lambda options: transitions.REVOKE_LEASE_OPERATION,
         (State.RUNNING,),
         "Revoke the leases of running jobs and make the jobs ready. The current attempt still counts.",
         ("42",),
     ),
     "delete": BulkJobAction(
-        operations.delete,
+        None,
         (),
         "Delete jobs with their failures, effects, events and rejections. Running jobs are skipped.",
         ("--state failed --older-than 3d", "--where tenant=42 --dry-run"),
     ),
 }
-# The operations that determine which jobs a dry run counts. Their arguments do not affect that.
-DRY_RUN_OPERATIONS = {
-    "cancel": transitions.build_cancel_operation(),
-    "retry": transitions.RETRY_OPERATION,
-    "run-now": transitions.RUN_NOW_OPERATION,
-    "reschedule": transitions.build_reschedule_operation(timedelta(0)),
-    "move": transitions.build_move_operation(),
-    "revoke-lease": transitions.REVOKE_LEASE_OPERATION,
-}
+INTERRUPTED_EXIT_CODE = 128 + signal.SIGINT
 
 
 class Command(BasePgQueueCommand):
@@ -150,6 +162,7 @@ class Command(BasePgQueueCommand):
     exit_codes = {
         **BasePgQueueCommand.exit_codes,
         1: "A job was not found or not changed, or a database error occurred.",
+        INTERRUPTED_EXIT_CODE: "An action that changes jobs was interrupted.",
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -219,7 +232,10 @@ class Command(BasePgQueueCommand):
             elif options["action"] == "explain":
                 self._print_job_history(using, options)
             else:
-                self._apply_action_to_jobs(BULK_ACTIONS[options["action"]], using, options)
+                try:
+                    self._apply_action_to_jobs(BULK_ACTIONS[options["action"]], using, options)
+                except KeyboardInterrupt:
+                    raise CommandError("Interrupted.", returncode=INTERRUPTED_EXIT_CODE) from None
 
     def _select_jobs(
         self, options: dict[str, Any], default_states: tuple[State, ...], using: str, *, limit: int | None
@@ -266,13 +282,49 @@ class Command(BasePgQueueCommand):
         ):
             raise _build_no_jobs_selected_error(action)
         limit = filters.parse_limit_option(options)
-        kwargs = {"force": options["force"]} if "force" in options else {}
-        if "run_after" in options:
-            kwargs["run_after"] = filters.parse_time("--run-after", options["run_after"])
-        if "to_queue" in options:
-            kwargs |= filters.parse_new_queue_and_priority(options)
+        operation = action.build_operation(options) if action.build_operation else None
+        results: Counter[OperationResult] = Counter()
+        with self._report_changes_after_error(results):
+            selection, missing, succeeded = self._read_selection(action, using, options, limit)
+            if options["dry_run"]:
+                self._print_dry_run(options["action"], operation, selection)
+                return
+            enable_autocommit(using)
+            by = str(options["by"] or get_system_user())
+            batches = (
+                delete_in_batches(selection, by=by, using=using)
+                if operation is None
+                else transitions.apply_operation_in_batches(operation, selection, by=by, using=using)
+            )
+            self._run_batches(batches, results, total=len(selection), verbosity=options["verbosity"])
+        self.stdout.write(escape_unprintable(str(summarize_operation_results(results.elements()))))
+        queue = options.get("to_queue")
+        if queue and any(results) and not operations.queue_has_worker(queue, using=using):
+            self.stdout.write(
+                f"No worker is serving queue {escape_unprintable(queue)}. The jobs will wait until one starts."
+            )
+        if missing:
+            self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
+        skipped = [result for result in results if not result.changed]
+        self._suggest_run_now(options["action"], skipped, using)
+        if (
+            options["action"] == "cancel"
+            and not options["ids"]
+            and not any(job.was_finished for job in selection)
+        ):
+            # Workers keep finishing the jobs that a filter has selected, which leaves nothing to cancel.
+            skipped = [
+                each for each in skipped if each.state not in FINISHED_STATES and each != JOB_NOT_FOUND
+            ]
+        if skipped or missing or succeeded:
+            raise CommandError("Some jobs were not changed.", returncode=1)
+
+    def _read_selection(
+        self, action: BulkJobAction, using: str, options: dict[str, Any], limit: int | None
+    ) -> tuple[JobSelection, int, int]:
+        """Return the jobs to change, and how many of the given IDs are missing and have already succeeded."""
         jobs = self._select_jobs(options, action.default_states, using, limit=limit).order_by("pk")
-        missing = len(set(options["ids"])) - jobs.count() if options["ids"] else 0
+        missing = len(set(map(filters.parse_job_id, options["ids"]))) - jobs.count() if options["ids"] else 0
         succeeded = 0
         if options["action"] == "retry" and options["ids"] and options["state"] is None:
             repeated = jobs.repeated_by_retry()
@@ -283,34 +335,59 @@ class Command(BasePgQueueCommand):
                 f"Skipping {format_count(succeeded, 'job')} that already succeeded, because a retry would "
                 "repeat the side effects. To retry such jobs anyway, pass --state done."
             )
-        if options["dry_run"]:
-            self._print_dry_run(options["action"], list(jobs.values_list("pk", flat=True)[:limit]), using)
-            return
-        enable_autocommit(using)
-        result = action.operation(
-            jobs if limit is None else jobs[:limit], by=options["by"] or get_system_user(), **kwargs
-        )
-        self.stdout.write(escape_unprintable(str(result)))
-        if (
-            result.changed
-            and kwargs.get("queue")
-            and not operations.queue_has_worker(kwargs["queue"], using=using)
-        ):
-            self.stdout.write(
-                f"No worker is serving queue {escape_unprintable(kwargs['queue'])}. "
-                f"The jobs will wait until one starts."
-            )
-        if missing > 0:
-            self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
-        if result.skipped or succeeded or missing > 0:
-            raise CommandError("Some jobs were not changed.", returncode=1)
+        return read_queryset(jobs if limit is None else jobs[:limit], using), missing, succeeded
 
-    def _print_dry_run(self, action: str, ids: list[int], using: str) -> None:
-        if action == "delete":
+    def _run_batches(
+        self,
+        batches: Generator[Mapping[int, OperationResult]],
+        results: Counter[OperationResult],
+        *,
+        total: int,
+        verbosity: int,
+    ) -> None:
+        """Add the results of each committed batch to `results`, and show the progress on a terminal."""
+
+        def show_progress(ending: str = "") -> None:
+            if total and verbosity and self.stderr.isatty():
+                self.stderr.write(f"\r{results.total():,} of {total:,}", style_func=str, ending=ending)
+                self.stderr.flush()
+
+        with _postpone_interrupt() as is_interrupted, closing(batches):
+            try:
+                show_progress()
+                for batch in batches:
+                    results.update(batch.values())
+                    if is_interrupted.is_set():
+                        raise KeyboardInterrupt
+                    show_progress()
+            finally:
+                show_progress(ending="\n")
+
+    @contextmanager
+    def _report_changes_after_error(self, results: Counter[OperationResult]) -> Iterator[None]:
+        try:
+            yield
+        except (CommandError, BrokenPipeError):  # These occur before any change.
+            raise
+        except BaseException:
+            summary = summarize_operation_results(results.elements()) if results else "0 jobs changed"
+            self.stderr.write(escape_unprintable(f"Stopped early: {summary}"))
+            raise
+
+    def _suggest_run_now(self, action: str, skipped: Iterable[OperationResult], using: str) -> None:
+        if action == "retry" and any(result.state == State.SCHEDULED for result in skipped):
+            command = format_command("pgqueue jobs run-now ID", using)
+            self.stdout.write(f"To skip the backoff or delay of a scheduled job, use {command}")
+
+    def _print_dry_run(
+        self, action: str, operation: transitions.JobOperation | None, selection: JobSelection
+    ) -> None:
+        ids, using = [job.id for job in selection], selection.using
+        if operation is None:
             running_ids = set(Job.objects.using(using).running().values_list("pk", flat=True))
             skipped = dict.fromkeys(running_ids.intersection(ids), JOB_RUNNING)
         else:
-            skipped = transitions.predict_unchanged_jobs(DRY_RUN_OPERATIONS[action], ids, using)
+            skipped = operation.predict_unchanged_jobs({job.id: job.generation for job in selection}, using)
         ids = [job_id for job_id in ids if job_id not in skipped]
         self.stdout.write(f"Would apply {action} to {format_count(len(ids), 'job')}:")
         self._print_table(
@@ -318,6 +395,7 @@ class Command(BasePgQueueCommand):
         )
         for reason, count in summarize_operation_results(skipped.values()).skipped.items():
             self.stdout.write(escape_unprintable(f"Would skip {format_count(count, 'job')}: {reason}"))
+        self._suggest_run_now(action, skipped.values(), using)
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
         header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
@@ -348,6 +426,28 @@ class Command(BasePgQueueCommand):
 
     def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         self.stdout.write(format_json(_fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])))
+
+
+@contextmanager
+def _postpone_interrupt() -> Iterator[threading.Event]:
+    """Turn the first SIGINT or SIGTERM into an event. A second signal raises KeyboardInterrupt at once.
+
+    An exception in the middle of a commit would leave it unknown whether the batch has changed its jobs.
+    """
+    is_interrupted = threading.Event()
+
+    def handle_signal(number: int, frame: object) -> None:
+        if is_interrupted.is_set():
+            raise KeyboardInterrupt
+        is_interrupted.set()
+
+    defaults: dict[int, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+    with ExitStack() as stack:
+        for number, default in defaults.items():
+            # A program that uses call_command() keeps its own handlers.
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == default:
+                stack.callback(signal.signal, number, signal.signal(number, handle_signal))
+        yield is_interrupted
 
 
 def _fetch_job_values(jobs: JobQuerySet, columns: tuple[str, ...], *, payload: bool) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
+from django_pgqueue.operations.selection import read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION
 from testproject import consumer
 from tests.support.tools import claim_one, new_jobs, row, run_concurrently, run_in_lockstep
@@ -76,7 +77,7 @@ def test_manual_retry_skips_job_that_ran_again_since_it_was_selected(
     lease: Lease,
 ) -> None:
     consumer.fail(lease, ValueError(), delay=None)
-    snapshots = list(transitions.iter_job_generations(Job.objects.filter(state="failed"), "default"))
+    snapshots = read_queryset(Job.objects.filter(state="failed"), "default")
     assert operations.retry(lease.job_id)
     assert consumer.complete(claim_one("B")) == "accepted"
     (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, snapshots, by="", using="default")

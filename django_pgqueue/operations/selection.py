@@ -1,0 +1,121 @@
+"""Record jobs as they were when an operator selected them, for `operations.jobs`, the admin and `pgqueue jobs`.
+
+Workers and other operators keep changing the jobs. An operation compares each locked row with its `SelectedJob`, so
+that it can skip a job that the operator would no longer have chosen.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
+from typing import Any, NamedTuple, TypeGuard
+
+from django.db import transaction
+from django.db.models import Model, QuerySet
+
+from ..constants import FINISHED_STATES
+from ..db.routing import get_queue_database, iter_queue_databases
+from ..models import Job
+from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
+
+FETCH_SIZE = 10_000
+
+
+class SelectedJob(NamedTuple):
+    """A job's ID, its generation (claim counter) when it was selected, and whether it had finished by then."""
+
+    id: int
+    generation: int
+    was_finished: bool
+
+
+class JobSelection:
+    """The selected jobs of the database `using`, in ID order. It takes 24 bytes of memory per job.
+
+    `invalid_ids` has a result for each given ID that no job could have.
+    """
+
+    def __init__(
+        self, jobs: Iterable[SelectedJob], using: str, invalid_ids: Sequence[OperationResult] = ()
+    ) -> None:
+        self._numbers = array("q", chain.from_iterable(jobs))
+        self.using = using
+        self.invalid_ids = invalid_ids
+
+    def __len__(self) -> int:
+        return len(self._numbers) // len(SelectedJob._fields)
+
+    def __iter__(self) -> Iterator[SelectedJob]:
+        numbers = iter(self._numbers)
+        for job_id, generation, was_finished in zip(numbers, numbers, numbers, strict=True):
+            yield SelectedJob(job_id, generation, bool(was_finished))
+
+
+def is_job_queryset(jobs: object) -> TypeGuard[QuerySet[Job, Any]]:
+    """Return whether `jobs` is a queryset of `Job`, as opposed to another model's queryset of job IDs."""
+    return isinstance(jobs, QuerySet) and issubclass(jobs.model, Job)
+
+
+def read_selection(jobs: object, using: str | None, *, trust_generations: bool = False) -> JobSelection:
+    """Read the jobs of a queryset or an iterable. Raise `TypeError` or `ValueError` as the operations describe.
+
+    IDs that match no job are kept, so that the operation can report them as skipped. A `Job` instance that was loaded
+    as finished counts as finished. With `trust_generations`, it also keeps the generation that it was loaded with.
+    """
+    databases = iter_queue_databases()
+    if is_job_queryset(jobs):
+        loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
+        return read_queryset(jobs, choose_job_database("The queryset", loaded_from, using, databases))
+    if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
+        jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
+    if isinstance(jobs, (QuerySet, bytes, bytearray, memoryview)) or not isinstance(jobs, Iterable):
+        raise TypeError(
+            f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
+            " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
+        )
+    references = [(job, *get_job_id_and_database(job, using, databases)) for job in jobs]
+    aliases = sorted({alias for _, _, alias in references}) or [get_queue_database(using)]
+    if len(aliases) > 1:
+        raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
+    ids = sorted({job_id for _, job_id, _ in references if job_id is not None})
+    selected = {job_id: SelectedJob(job_id, 0, was_finished=False) for job_id in ids}
+    for start in range(0, len(ids), FETCH_SIZE):
+        rows = Job.objects.using(aliases[0]).filter(pk__in=ids[start : start + FETCH_SIZE])
+        selected.update((job.id, job) for job in _build_jobs(rows.values_list("pk", "generation", "state")))
+    for job, job_id, _ in references:
+        if isinstance(job, Job) and job_id is not None:
+            if "state" not in job.get_deferred_fields() and job.state in FINISHED_STATES:
+                selected[job_id] = selected[job_id]._replace(was_finished=True)
+            if trust_generations:
+                selected[job_id] = selected[job_id]._replace(generation=job.generation)
+    invalid_ids = dict.fromkeys(
+        build_invalid_id_result(job) for job, job_id, _ in references if job_id is None
+    )
+    return JobSelection(selected.values(), aliases[0], list(invalid_ids))
+
+
+def read_queryset(queryset: QuerySet[Job, Any], using: str) -> JobSelection:
+    """Read all jobs of a queryset in one statement, because changing some could alter which others it matches."""
+    jobs, query = queryset.using(using), queryset.query
+    if query.has_select_fields and not {"pk", "id"}.intersection(query.values_select):
+        # Selecting other columns would change the groups of an aggregate or of distinct(), and so the jobs.
+        raise TypeError(
+            "The values() or values_list() of a Job queryset must include the primary key. If it returns job IDs"
+            " under another name, pass Job.objects.filter(pk__in=...) with that queryset instead."
+        )
+    if query.has_select_fields and query.combinator:  # The parts of a union keep their own columns.
+        jobs = Job.objects.using(using).filter(pk__in=jobs.values("pk"))
+    rows = jobs.values_list("pk", "generation", "state")
+    if rows.query.is_sliced or rows.query.distinct_fields or rows.query.combinator:
+        return JobSelection(_build_jobs(sorted(rows)), using)
+    rows = rows.order_by("pk")
+    rows.query.standard_ordering = True  # order_by() does not undo reverse().
+    # Behind a connection pooler, a server-side cursor only works inside a transaction.
+    with transaction.atomic(using=using):
+        return JobSelection(_build_jobs(rows.iterator(chunk_size=FETCH_SIZE)), using)
+
+
+def _build_jobs(rows: Iterable[tuple[int, int, str]]) -> Iterator[SelectedJob]:
+    for (job_id, generation, state), _duplicates in groupby(rows):  # A join can return a job several times.
+        yield SelectedJob(job_id, generation, state in FINISHED_STATES)
