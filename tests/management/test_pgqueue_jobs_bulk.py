@@ -106,6 +106,17 @@ def test_action_that_stops_early_counts_the_committed_jobs(
     assert Job.objects.ready().count() == 3
 
 
+def test_action_commits_although_autocommit_is_off() -> None:
+    job_id = new_job()
+    connection.set_autocommit(False)
+    try:
+        assert run_command("cancel", str(job_id))[0] == 0
+    finally:
+        connection.rollback()
+        connection.set_autocommit(True)
+    assert row(job_id).state == "cancelled"
+
+
 def test_finished_within_selects_recently_finished_jobs() -> None:
     recent = new_job(state="failed", finished_at=timezone.now(), enqueued_at="2020-01-01T00:00Z")
     new_job(state="failed", finished_at=timezone.now() - timedelta(hours=3))

@@ -283,13 +283,14 @@ class Command(BasePgQueueCommand):
             raise _build_no_jobs_selected_error(action)
         limit = filters.parse_limit_option(options)
         operation = action.build_operation(options) if action.build_operation else None
+        if not options["dry_run"]:
+            enable_autocommit(using)  # Before a query opens a transaction.
         results: Counter[OperationResult] = Counter()
         with self._report_changes_after_error(results):
             selection, missing, succeeded = self._read_selection(action, using, options, limit)
             if options["dry_run"]:
                 self._print_dry_run(options["action"], operation, selection)
                 return
-            enable_autocommit(using)
             by = str(options["by"] or get_system_user())
             batches = (
                 delete_in_batches(selection, by=by, using=using)
