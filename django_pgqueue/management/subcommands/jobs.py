@@ -349,7 +349,7 @@ class Command(BasePgQueueCommand):
         """Add the results of each committed batch to `results`, and show the progress on a terminal."""
 
         def show_progress(ending: str = "") -> None:
-            if total and verbosity and self.stderr.isatty():
+            if total > 1 and verbosity and self.stderr.isatty():
                 self.stderr.write(f"\r{results.total():,} of {total:,}", style_func=str, ending=ending)
                 self.stderr.flush()
 
