@@ -27,6 +27,7 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext, ngett
 
 from ..constants import FINISHED_STATES, WAITING_STATES, parse_row_id
 from ..db.routing import get_queue_database
+from ..formatting import format_number
 from ..models import Job
 from ..operations import transitions
 from ..operations.base import (
@@ -40,7 +41,6 @@ from ..operations.jobs import JOB_RUNNING, delete_in_batches, refuse_deletion
 from ..operations.selection import SelectedJob, read_queryset
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
-from .changelist import format_number
 from .confirmation import get_confirmed_job_generations
 from .page_state import get_page_state
 
