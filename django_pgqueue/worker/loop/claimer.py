@@ -84,7 +84,7 @@ class JobClaimer:
         self._is_deferred = plan.action is ClaimAction.DEFER
 
     def claim(self, plan: ClaimPlan) -> list[Lease]:
-        """Claim up to `plan.limit` ready jobs, in the caller's transaction."""
+        """Claim up to `plan.limit` ready jobs, in the caller's transaction or else in a new one."""
         selector, settings, started_at = self.selector, self._settings, time.monotonic()
         self._is_deferred = False
         self._throttle.start_claim()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from django.db import DatabaseError, transaction
@@ -133,7 +134,8 @@ class Dispatcher:
     def _run_transaction(
         self, outcomes: Sequence[AttemptOutcome], batches: dict[JobUnblocker[Any], Any], plan: ClaimPlan
     ) -> DispatchResult:
-        with transaction.atomic(using=self._using):
+        # A claim on its own opens a transaction only if a queue may have ready jobs, so an empty poll needs none.
+        with transaction.atomic(using=self._using) if outcomes or batches else nullcontext():
             accepted = save_outcomes(outcomes, using=self._using)
             unblocked = [
                 job for unblocker, batch in batches.items() for job in unblocker.unblock_batch(batch)

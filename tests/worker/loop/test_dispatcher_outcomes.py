@@ -1,15 +1,17 @@
-"""Tests for how the dispatcher handles accepted, rejected and locked outcomes."""
+"""Tests for the dispatcher's transaction, and how it handles accepted, rejected and locked outcomes."""
 
 from __future__ import annotations
 
 import threading
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.models import LimitState
+from django_pgqueue.models import LimitState, Queue
 from django_pgqueue.policies.limits import LimitUnblocker
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -54,6 +56,12 @@ class DispatcherHarness:
         self.dispatcher.add_outcomes([outcome], is_stopping=False)
         return outcome
 
+    def poll(self) -> list[str]:
+        """Dispatch a claim for one job, and return the statements that were sent."""
+        with CaptureQueriesContext(connection) as queries:
+            self.dispatcher.dispatch(ClaimPlan(ClaimAction.CLAIM, 1, 1))
+        return [query["sql"] for query in queries]
+
 
 def test_worker_stops_tracking_lease_after_job_outcome_is_saved() -> None:
     harness = DispatcherHarness()
@@ -95,3 +103,24 @@ def test_deferred_claim_is_made_only_if_the_transaction_unblocks_a_job() -> None
     LimitState.objects.create(key="key", concurrency=1)
     harness.dispatcher.add_outcomes([AttemptOutcome.done(first)], is_stopping=False)
     assert [lease.job_id for lease in harness.dispatcher.dispatch(plan).leases] == [ready_id, blocked_id]
+
+
+def test_empty_poll_is_one_statement_without_a_transaction() -> None:
+    harness = DispatcherHarness()
+    assert [len(harness.poll()) for _ in range(3)] == [1, 1, 1]
+
+
+def test_poll_checks_the_concurrency_limit_and_claims_in_one_transaction() -> None:
+    Queue.objects.create(name="default", concurrency=1)
+    new_job()
+    _, begin, lock, count, claim, commit = DispatcherHarness().poll()
+    assert (begin, commit) == ("BEGIN", "COMMIT")
+    assert "FOR NO KEY UPDATE" in lock and "count(*)" in count and "SET state = 'running'" in claim
+
+
+def test_outcomes_are_saved_in_the_transaction_of_the_next_claim() -> None:
+    harness = DispatcherHarness()
+    harness.make_outcome()
+    new_job()
+    begin, *statements, commit = harness.poll()
+    assert (begin, len(statements), commit) == ("BEGIN", 3, "COMMIT")  # Save, look up the queues, claim.
