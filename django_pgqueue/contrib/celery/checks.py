@@ -164,7 +164,8 @@ def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
         )
     if conf.worker_pool not in ("prefork", "processes", "threads", "solo"):
         features[f"The worker_pool {conf.worker_pool!r}"] = (
-            "Use `runworker --pool threads` with a high --concurrency."
+            "Use `runworker --pool threads` with a high --concurrency, and limit the max_size of Django's connection"
+            " pool. Without that pool, every slot keeps a connection, even if its tasks run no query."
         )
     for step in (step for steps in app.steps.values() for step in steps):
         features[f"The bootstep {getattr(step, '__name__', step)}"] = (

@@ -63,6 +63,7 @@ def run_checks(site: Site, change: str) -> list[tuple[str, str]]:
         ("configure_celery(worker_redirect_stdouts_level='INFO')", "W035", "print()"),
         ("configure_celery(worker_enable_remote_control=False)", "W035", "revoke()"),
         ("configure_celery(worker_pool='gevent')", "W035", "--pool threads"),
+        ("configure_celery(worker_pool='eventlet')", "W035", "even if its tasks run no query"),
         ("configure_celery(task_queues=[Broadcast('all')])", "W035", "broadcast queue 'all'"),
         ("mock.patch.dict(app.steps, worker={object})", "W035", "bootstep object"),
         ("connect_receiver(signals.worker_before_create_process)", "W035", "worker_process_init"),

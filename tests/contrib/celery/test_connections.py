@@ -57,3 +57,19 @@ def test_declaring_a_queue_counts_its_jobs_but_sending_does_not(new_site) -> Non
     assert site.run("channel.queue_declare('celery')") == ("celery", 3, 0)
     declared = "d = app.amqp.queues['celery'](channel).queue_declare(); d.message_count, tuple(d)"
     assert site.run(declared) == (3, ("celery", 3, 0))
+
+
+def test_pool_size_does_not_limit_tasks_without_queries(new_site, key: str) -> None:
+    site = new_site()
+    site.run("ids = [wait.delay(key).id for _ in range(6)]", key=key)
+    # A revocation that is too old to apply makes the check run its second query.
+    site.run("from django_pgqueue.contrib.celery.revocations import record_revocations")
+    site.run("record_revocations(ids[:3], using='default')")
+    site.sql("UPDATE django_pgqueue_revocation SET created_at = now() - interval '4 hours'")
+    pool = "DATABASES['default']['OPTIONS']['pool'] = {'min_size': 2, 'max_size': 2}"
+    worker = site.start_worker("--pool=threads", "--concurrency=6", settings=pool)
+
+    site.wait_until(lambda: site.events(key) == ["waiting"] * 6, "all the tasks are running")
+    assert "postponed" not in worker.output
+    site.open_gate(key)
+    assert [site.wait_for_result(each) for each in site.run("ids")] == [("SUCCESS", 1)] * 6
