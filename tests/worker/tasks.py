@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import re
 import signal
+import sys
 import threading
 import time
 from datetime import UTC, datetime, timedelta
@@ -474,3 +475,8 @@ async def apoll(seconds: float) -> None:
 async def await_forever(context: JobContext) -> None:
     record_start(context)
     await asyncio.Event().wait()
+
+
+@task
+def get_switch_interval() -> float:
+    return sys.getswitchinterval()

@@ -16,7 +16,7 @@ import time
 TICK_SECONDS = 0.25
 # How long to wait for a ping before sampling the worker. This must exceed the ping interval.
 PING_TIMEOUT_SECONDS = 0.75
-# A thread that waits for the GIL wakes about 50 times per tick. A thread that is stopped and continued wakes
+# A thread that waits for the GIL wakes 50 to 500 times per tick. A thread that is stopped and continued wakes
 # twice. With `sys.setswitchinterval()` above 0.04 seconds, wake-ups are too rare to detect a stall.
 MIN_WAKEUPS_PER_TICK = 5
 # A CPU-bound job gets this share of a core on all but the busiest machines. With less, the abort comes later.
@@ -42,7 +42,7 @@ class GilStallTimer:
     def record_process_stats(self, *, wakeups: int, cpu_seconds: float, states: set[str]) -> None:
         """Update the estimate of how long the GIL has been held, using new process statistics from /proc."""
         previous, self._previous_sample = self._previous_sample, (wakeups, cpu_seconds)
-        # A thread that waits for the GIL wakes at every switch interval (5 ms), whether the holder computes or
+        # A thread that waits for the GIL wakes at every switch interval, whether the holder computes or
         # sleeps. A thread that waits for anything else does not, and neither does a suspended worker.
         if previous is None or wakeups - previous[0] < MIN_WAKEUPS_PER_TICK:
             return

@@ -12,6 +12,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
 - `break-after-sending`: Crash the process pool's thread when it has sent a job, before it reads the child's reply.
+- `own-switch-interval`: Set Python's switch interval to 2 ms, as a project might.
 - `no-watcher`: Prevent the watchdog process from starting.
 - `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
@@ -101,6 +102,8 @@ class ProcessesConfig(AppConfig):
                 replace_attribute(processes, fault.removeprefix("shorten-"), 1.0)
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
+        if "own-switch-interval" in FAULTS:
+            sys.setswitchinterval(0.002)
         if "no-watcher" in FAULTS:
             sys.executable = "/nonexistent/python"
         if "no-sweep" in FAULTS:

@@ -27,7 +27,8 @@ EVERY_JOB: Report = {
     "language from startup": "en-us",
     "handles Ctrl-C": False,  # The worker does.
 }
-IN_A_THREAD: Report = {"is on the main thread": False}
+IN_A_COROUTINE: Report = {"is on the main thread": False}
+IN_A_THREAD: Report = {"is on the main thread": False, "switch interval": 0.0005}
 IN_A_NEW_INTERPRETER: Report = {"has run main() of manage.py": False}
 # The intended differences from Celery's child.
 CELERY_IN_A_THREAD: Report = {
@@ -91,7 +92,7 @@ SURROUNDINGS = """
             "umask": os.umask(0o027),
             "socket timeout": socket.getdefaulttimeout(),
             "recursion limit": sys.getrecursionlimit(),
-            "switch interval": sys.getswitchinterval(),
+            "switch interval": round(sys.getswitchinterval(), 4),
             "collects garbage": gc.isenabled(),
             "raises for a warning": ("error", None, BytesWarning, None, 0) in warnings.filters,
             "is in a transaction": connection.in_atomic_block,
@@ -224,7 +225,7 @@ def test_native_job_has_the_surroundings_of_a_command(project: Project) -> None:
         )
         project.manage("runworker", "--batch", "-c1", *flags.split())
         assert take_report(project, "sync") == command | differences, flags
-        assert take_report(project, "async") == command | differences | IN_A_THREAD, flags
+        assert take_report(project, "async") == command | differences | IN_A_COROUTINE, flags
         receiver = take_report(project, "receiver")
         assert (receiver["URL"], receiver["rounded"]) == (command["URL"], command["rounded"]), flags
 
