@@ -199,6 +199,23 @@ class ProcessHarness:
             number,
         )
 
+    @contextmanager
+    def after_short_jobs(self, number: int = 300) -> Iterator[None]:
+        """Commit the block's jobs together with short jobs that run first, so that a worker prefetches them.
+
+        A worker stops prefetching when it finds its queues empty, so the short jobs cannot be run in advance.
+        """
+        self.sql("BEGIN")
+        self.enqueue_many("noop", number, priority=100)
+        yield
+        self.sql("COMMIT")
+
+    def wait_running(self, number: int) -> None:
+        """Wait until at least `number` jobs are claimed, including the prefetched ones."""
+        self.wait(
+            lambda: self.states().get("running", 0) >= number, lambda: f"{number} running; {self.states()}"
+        )
+
     def job(self, job_id: int, url: str | None = None) -> Row:
         """Return the job's row."""
         return self.sql("SELECT * FROM django_pgqueue_job WHERE id = %s", job_id, url=url)[0]

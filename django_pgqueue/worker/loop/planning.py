@@ -126,7 +126,8 @@ class Prefetcher:
 
     The worker prefetches many jobs when they are very short, and none when they are long. The number grows by
     at most one per finished job, so that a few short jobs do not cause many long ones to be claimed. It never
-    exceeds `maximum`. Only the worker's main loop uses this class.
+    exceeds `maximum`, and starts again from zero when a claim finds no job for a free slot. Only the worker's main
+    loop uses this class.
     """
 
     def __init__(self, pool: Pool, *, slots: int, maximum: int = PREFETCH.default) -> None:

@@ -20,16 +20,20 @@ def start_worker(harness: ProcessHarness, *flags: str) -> Worker:
     return harness.worker("--lease", str(LEASE_SECONDS), "--interval", "1", *flags)
 
 
-def start_prefetching_worker(harness: ProcessHarness, *flags: str) -> Worker:
-    """Start a worker and let its prefetch grow on empty jobs."""
-    harness.enqueue_many("noop", 2000)
-    worker = start_worker(harness, *flags)
-    harness.wait_all_done(2000)
-    return worker
-
-
 def enqueue(harness: ProcessHarness, count: int, task: str, *args: object, **columns: object) -> None:
     harness.enqueue_many(task, count, payload=json.dumps({"args": args, "kwargs": {}}), **columns)
+
+
+def start_prefetching_worker(
+    harness: ProcessHarness, count: int, task: str, *flags: str, **columns: object
+) -> Worker:
+    """Start a worker whose prefetch grows on empty jobs, until jobs of `task` fill its slots and wait for "gate"."""
+    with harness.after_short_jobs(2000):
+        enqueue(harness, count, task, "gate", **columns)
+    worker = start_worker(harness, *flags)
+    harness.wait_note("started", count=SLOTS)
+    harness.wait_all_done(2000)
+    return worker
 
 
 def count_running(harness: ProcessHarness) -> int:
@@ -39,9 +43,7 @@ def count_running(harness: ProcessHarness) -> int:
 @pytest.mark.slow
 @both_pools
 def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, pool: str) -> None:
-    worker = start_prefetching_worker(harness, "--pool", pool)
-    enqueue(harness, 100, "hold", "gate", max_attempts=1)
-    harness.wait_note("started", count=SLOTS)
+    worker = start_prefetching_worker(harness, 100, "hold", "--pool", pool, max_attempts=1)
     started_ids = {note["job"] for note in harness.notes("started")}
     worker.kill()
     harness.open("gate")
@@ -55,12 +57,10 @@ def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, 
 @pytest.mark.nightly_variants
 @both_pools
 def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:
-    worker = start_prefetching_worker(harness)
-    enqueue(harness, 400, "hold_first", "never")
-    harness.wait_note("started", count=SLOTS)
+    worker = start_prefetching_worker(harness, 400, "hold_first")
     worker.kill()
     assert count_running(harness) > 10 * SLOTS
-    harness.open("never")
+    harness.open("gate")
     start_worker(harness, "--pool", pool)
     harness.wait_all_done(2400, seconds=40)
     (row,) = harness.sql(
@@ -216,9 +216,7 @@ def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> Non
 def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
     harness: ProcessHarness, pool: str, task: str
 ) -> None:
-    paused = start_prefetching_worker(harness, "--pool", pool, "--lease", "1.5")
-    enqueue(harness, 50, task, "gate")
-    harness.wait_note("started", count=SLOTS)
+    paused = start_prefetching_worker(harness, 50, task, "--pool", pool, "--lease", "1.5")
     paused.freeze()
     assert count_running(harness) > SLOTS
     harness.wait(lambda: harness.count(JOBS, "lease_until > now()") == 0, "the leases have expired")
@@ -241,9 +239,8 @@ def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
 @pytest.mark.nightly
 @pytest.mark.parametrize("prefetch", [0, 3])
 def test_prefetch_option_bounds_the_claimed_jobs(harness: ProcessHarness, prefetch: int) -> None:
-    start_prefetching_worker(harness, "--prefetch", str(prefetch))
-    enqueue(harness, 50, "hold", "gate")
-    harness.wait_note("started", count=SLOTS)
+    start_prefetching_worker(harness, 50, "hold", "--prefetch", str(prefetch))
+    harness.wait_running(SLOTS + prefetch)
     assert count_running(harness) == SLOTS + prefetch
 
 

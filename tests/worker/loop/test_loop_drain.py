@@ -13,7 +13,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop.loop import GracefulShutdown
 from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_claimed_job, make_lease_for_queue
-from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, enqueue_with_followers
+from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, enqueue_with_followers
 
 LOCK = "SELECT 1 FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE"
 
@@ -103,14 +103,11 @@ def test_shutdown_releases_unstarted_jobs_without_recording_events(
 ) -> None:
     """Short jobs enable prefetching, so several claimed jobs are waiting for the only slot at shutdown."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "30")
-    harness.enqueue_many("noop", 200)
+    with harness.after_short_jobs(200):
+        harness.enqueue_many("hold", 5, payload='{"args": ["end"], "kwargs": {}}')
+    harness.wait_note("started")
     harness.wait_all_done(200)
-    harness.sql(
-        "INSERT INTO django_pgqueue_job (task, payload, priority)"
-        ' SELECT %s, \'{"args": ["end"], "kwargs": {}}\', -n FROM generate_series(1, 5) AS n',
-        f"{TASKS}.hold",
-    )
-    harness.wait(lambda: len(harness.notes("started")) == 1, "one of them runs")
+    harness.wait_running(2)
     worker.stop()
     held = "state IN ('running', 'ready')"
     harness.wait(
@@ -145,10 +142,11 @@ def test_shutdown_records_no_event_for_unstarted_jobs_in_child_process(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
     worker = start(*LONG_LEASE_FLAGS, "--pool", "processes", "--concurrency", "1", "--shutdown-timeout", "0")
-    harness.enqueue_many("noop", 300)
-    harness.wait_all_done(300)
-    held = enqueue_with_followers(harness, "hold", ["never"], behind=10)
+    with harness.after_short_jobs(300):
+        held = enqueue_with_followers(harness, "hold", ["never"], behind=10)
     harness.wait_note("started", held)
+    harness.wait_all_done(300)
+    harness.wait_running(2)
     worker.stop()
     assert worker.wait(10) == 0, worker.output
     assert [row["job_id"] for row in harness.sql("SELECT job_id FROM django_pgqueue_event")] == [held]

@@ -149,15 +149,13 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
 ) -> None:
     """Short jobs increase the prefetch size, and a long job then occupies the only slot."""
     first = harness.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")
-    harness.enqueue_many("noop", 300)
-    harness.wait_all_done(300)
-    long = enqueue(harness, "hold", "end", priority=1)
-    harness.sql(
-        "INSERT INTO django_pgqueue_job (task, payload)"
-        ' SELECT %s, \'{"args": [1, 2], "kwargs": {}}\' FROM generate_series(1, 20)',
-        f"{TASKS}.add",
-    )
+    with harness.after_short_jobs(300):
+        long = enqueue(harness, "hold", "end")
+        for _ in range(20):
+            enqueue(harness, "add", 1, 2)
     harness.wait_note("started", long)
+    harness.wait_all_done(300)
+    harness.wait_running(2)
     unfinished_sql = (
         "SELECT state, attempts FROM django_pgqueue_job WHERE state <> 'done' ORDER BY state, attempts"
     )
@@ -179,3 +177,15 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     harness.wait_state(long, "done")
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
     assert harness.count("django_pgqueue_event") == 0  # Releasing an unstarted job records no event.
+
+
+@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+def test_idle_worker_does_not_prefetch_because_of_earlier_short_jobs(
+    harness: ProcessHarness, pool: str
+) -> None:
+    harness.enqueue_many("noop", 100)
+    harness.worker("--pool", pool, "--concurrency", "2", "--lease", "60")
+    harness.wait_all_done(100)  # The transaction that saves the last outcome also finds the queue empty.
+    harness.enqueue_many("hold", 8, payload='{"args": ["end"], "kwargs": {}}')
+    harness.wait_note("started", count=2)
+    assert harness.count("django_pgqueue_job", "generation = 0") == 6

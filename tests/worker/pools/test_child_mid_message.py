@@ -109,9 +109,8 @@ def test_rerun_caused_by_broken_child_process_appears_in_job_history(
     harness: ProcessHarness,
 ) -> None:
     start_process_worker(harness, "--concurrency", "1", "--lease", "30")
-    harness.enqueue_many("noop", 300)  # Short jobs are prefetched.
-    harness.wait_all_done(300)
-    enqueue_with_followers(harness, "send_invalid_message", ["and go on"], behind=10)
+    with harness.after_short_jobs(300):
+        enqueue_with_followers(harness, "send_invalid_message", ["and go on"], behind=10)
     harness.wait_all_done(311)
     ran = Counter(note["job"] for note in harness.notes("ran"))
     again = {job for job, count in ran.items() if count > 1}

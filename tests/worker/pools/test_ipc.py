@@ -40,12 +40,6 @@ def suspend_processes(*pids: int) -> Iterator[None]:
                 process.kill()
 
 
-def warm_up_prefetch(harness: ProcessHarness) -> None:
-    """Run short jobs so that the worker prefetches jobs."""
-    harness.enqueue_many("noop", 300)
-    harness.wait_all_done(300)
-
-
 def enqueue_together(harness: ProcessHarness, *jobs: tuple[object, ...]) -> list[int]:
     """Enqueue jobs (task, *arguments) in one statement, so that one claim finds them all, in this order."""
     rows = harness.sql(
@@ -138,8 +132,8 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
 @pytest.mark.slow
 def test_jobs_waiting_behind_long_job_run_in_another_child(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
-    warm_up_prefetch(harness)
-    long, *short = enqueue_together(harness, ("hold", "end"), *[("add", 1, 2)] * 30)
+    with harness.after_short_jobs():
+        long, *short = enqueue_together(harness, ("hold", "end"), *[("add", 1, 2)] * 30)
     for job in short:
         harness.wait_state(job, "done")
     assert harness.brief(long)[0] == "running"
@@ -158,9 +152,11 @@ def test_jobs_waiting_behind_long_job_run_in_another_child(harness: ProcessHarne
 def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHarness) -> None:
     """The only child crashes while prefetched jobs are waiting for it."""
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
-    warm_up_prefetch(harness)
+    with harness.after_short_jobs():
+        job, *behind = enqueue_together(harness, ("die_first", "kill"), *[("add", 1, 2)] * 15)
+    harness.wait_note("started", job)
+    harness.wait_running(2)
     harness.open("kill")
-    job, *behind = enqueue_together(harness, ("die_first", "kill"), *[("add", 1, 2)] * 15)
     for each in (job, *behind):
         harness.wait_state(each, "done")
     assert [kind for _, kind, _ in harness.failures(job)] == ["crashed"]
@@ -175,10 +171,10 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHar
 @pytest.mark.slow
 def test_jobs_done_before_child_crash_do_not_run_again(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
-    warm_up_prefetch(harness)
     harness.open("kill")
     quiet = [("begin",)] * 8
-    jobs = enqueue_together(harness, *quiet, ("die_first", "kill"), *quiet)
+    with harness.after_short_jobs():
+        jobs = enqueue_together(harness, *quiet, ("die_first", "kill"), *quiet)
     for job in jobs:
         harness.wait_state(job, "done")
     crashing = jobs.pop(8)
@@ -229,8 +225,8 @@ def test_jobs_behind_job_that_freezes_its_child_run_in_another_child(
     harness: ProcessHarness, bad: tuple[object, ...]
 ) -> None:
     start_process_worker(harness, "--lease", "60")
-    warm_up_prefetch(harness)
-    stuck, *behind = enqueue_together(harness, bad, *[("add", 1, 2)] * 30)
+    with harness.after_short_jobs():
+        stuck, *behind = enqueue_together(harness, bad, *[("add", 1, 2)] * 30)
     harness.wait_note("started", stuck)
     for job in behind:
         harness.wait_state(job, "done")
