@@ -289,9 +289,9 @@ class QueueSelector:
         if self._cursor.is_active:
             if is_drained:  # Until the next lookup, search only the queues where that is cheap.
                 self._candidates = set(self._cursor.get_claim_start_positions())
-        elif self._names is not None:
+        elif self._names is not None and (leases or self._strict_order):
             self._candidates = set(self._names)
-        elif len(leases) < requested:
+        elif len(leases) < requested:  # Poll with lookups, which unlike claims need no transaction.
             self._candidates, self._lookup_at = set(), 0.0
 
     def record_ready_queue(self, name: str) -> None:

@@ -114,7 +114,7 @@ def test_queue_settings_are_cached_for_explicit_queue_list(monkeypatch) -> None:
     selector = QueueSelector(["a", "b"], frozenset(), using="default")
     for _ in range(20):
         assert sorted(selector.rotate_queues()) == ["a", "b"]
-        selector.record_claim([], requested=5)
+        selector.record_claim([make_lease_for_queue("a")], requested=5)
         selector.record_ready_queue("a")
     assert lookups == [["a", "b"]]
 

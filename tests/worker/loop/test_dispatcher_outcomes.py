@@ -11,7 +11,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.models import LimitState, Queue
+from django_pgqueue.models import Job, LimitState, Queue
 from django_pgqueue.policies.limits import LimitUnblocker
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -30,14 +30,14 @@ pytestmark = pytest.mark.django_db(transaction=True)
 class DispatcherHarness:
     """A Dispatcher and its lease registry, without a running worker."""
 
-    def __init__(self) -> None:
+    def __init__(self, queues: tuple[str, ...] | None = None) -> None:
         reporter = JobOutcomeReporter(name="test")
         self.registry = LeaseRegistry(threading.Event())
         self.dispatcher = Dispatcher(
             using="default",
             registry=self.registry,
             claimer=JobClaimer(
-                WorkerSettings(using="default", options=Options()),
+                WorkerSettings(using="default", options=Options(), queues=queues),
                 self.registry,
                 UnimportableTaskTracker(),
                 LiveWorkerCounts(),
@@ -105,9 +105,13 @@ def test_deferred_claim_is_made_only_if_the_transaction_unblocks_a_job() -> None
     assert [lease.job_id for lease in harness.dispatcher.dispatch(plan).leases] == [ready_id, blocked_id]
 
 
-def test_empty_poll_is_one_statement_without_a_transaction() -> None:
-    harness = DispatcherHarness()
+@pytest.mark.parametrize("queues", [None, ("default", "reports")])
+def test_empty_poll_is_one_statement_without_a_transaction(queues: tuple[str, ...] | None) -> None:
+    harness = DispatcherHarness(queues)
     assert [len(harness.poll()) for _ in range(3)] == [1, 1, 1]
+    new_job()
+    harness.poll()
+    assert Job.objects.get().state == "running"
 
 
 def test_poll_checks_the_concurrency_limit_and_claims_in_one_transaction() -> None:
