@@ -2,8 +2,7 @@
 
 That page describes the method and how to run them. Start reading at `__main__`, which lists the benchmarks.
 
-- `comparison`, `overhead`, `memory`, `rate_limits` and `pruning` each produce one published table.
-- `monitoring` and `monitoring_client` time the admin and the health checks on a large table.
+- `comparison`, `overhead`, `memory` and `rate_limits` each produce one published table.
 - `bench`, `project`, `server` and `throughput` create databases, start workers and time them.
 - `network` delays the workers' requests, as if the servers were remote.
 - `libraries` lists the compared queues and their worker options.

@@ -8,11 +8,8 @@ from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison
-from .fleet import measure_fleet
 from .memory import measure_memory
-from .monitoring import measure_monitoring
 from .overhead import measure_overhead
-from .pruning import measure_pruning
 from .publish import PUBLISHED_RESULTS, update_pages
 from .rate_limits import measure_rate_limits
 from .server import WORK, server_url
@@ -23,9 +20,6 @@ BENCHMARKS = {
     "overhead": measure_overhead,
     "memory": measure_memory,
     "rate-limits": measure_rate_limits,
-    "pruning": measure_pruning,
-    "fleet": measure_fleet,
-    "monitoring": measure_monitoring,
 }
 
 

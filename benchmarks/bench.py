@@ -35,16 +35,10 @@ class WorkloadSizes:
     tuning_rounds: int = 3  # With 0, each library uses its second tuning.
     min_sample_seconds: float = 2.0  # Not counting the warm-up.
     orm_jobs: int = 5_000
-    empty_jobs: int = 30_000
     latency_samples: int = 30
     rate_seconds: int = 5
-    pruning_jobs: int = 60_000
-    fleets: tuple[int, ...] = (1, 4, 16, 64)
-    fleet_seconds: int = 18
-    snapshot_jobs: int = 100_000
     memory_rounds: int = 9
     jobs_per_child: int = 25
-    monitored_jobs: int = 2_000_000
 
 
 QUICK = WorkloadSizes(
@@ -52,16 +46,10 @@ QUICK = WorkloadSizes(
     tuning_rounds=0,
     min_sample_seconds=0.1,
     orm_jobs=200,
-    empty_jobs=3_000,
     latency_samples=5,
     rate_seconds=2,
-    pruning_jobs=5_000,
-    fleets=(2,),
-    fleet_seconds=3,
-    snapshot_jobs=2_000,
     memory_rounds=1,
     jobs_per_child=3,
-    monitored_jobs=2_000,
 )
 
 

@@ -7,20 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from itertools import product
 from pathlib import Path
 from statistics import median, quantiles
 
-from django_pgqueue.constants import State
-
 from .chart import render_chart
 from .comparison import CELERY_TASKS
-from .fleet import JOBS_PER_SECOND
 from .libraries import LIBRARIES
 from .memory import WORKERS
-from .monitoring import WAITING_PERCENT
 from .network import REMOTE_DELAY_SECONDS
-from .overhead import PGQUEUER_OPTIONS
 from .project import ROOT
 from .rate_limits import CASES
 from .results import Results, format_number
@@ -30,16 +24,12 @@ PAGES = (ROOT / "README.md", ROOT / "docs" / "reference" / "benchmarks.md")
 CHART = ROOT / "docs" / "images" / "benchmarks.svg"
 # A page marks where each of the SECTIONS belongs.
 SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
-EXTRAPOLATED_WORKERS = 1000
 MIN_SAMPLES_FOR_QUARTILES = 5
 LABELS = ("defaults", "tuned")
 # The title, measurement and baseline of each row.
 OVERHEAD_ROWS = (
-    ("ORM job, one slot", "insert", "The same function in a plain loop", "insert in a loop"),
     ("ORM job in `complete()`, one slot", "complete", "The ORM job, one slot", "insert"),
     ("ORM job with `max_attempts=1`, one slot", "at most once", "The ORM job, one slot", "insert"),
-    ("Empty job", "empty", "A plain psycopg loop", "empty in psycopg"),
-    ("Empty job", "empty", f"PgQueuer with `{PGQUEUER_OPTIONS}`", "empty in PgQueuer"),
 )
 
 
@@ -167,84 +157,6 @@ def render_rate_limits(results: Results) -> str:
     return render_table(("Limit", "Workers", "Delivered", "Busiest second"), rows)
 
 
-def render_pruning(results: Results) -> str:
-    row = (
-        format_median(results, "pruning/finished"),
-        format_median(results, "pruning/deleted"),
-        format_range(results.ratios("pruning/deleted", "pruning/finished")),
-    )
-    return render_table(("Finished", "Deleted", "Ratio"), [row])
-
-
-def render_fleet(results: Results) -> str:
-    sizes = sorted(
-        int(match[1])
-        for name in results.samples
-        if (match := re.fullmatch(r"fleet/(\d+) workers, idle", name))
-    )
-    columns = ("connections", "idle", "one enqueue", "steady", "wait p50", "wait p95")
-    medians = {size: [results.median(f"fleet/{size} workers, {name}") for name in columns] for size in sizes}
-    rows = [
-        (str(size), f"{connections:.0f}", *map(format_number, values))
-        for size, (connections, *values) in medians.items()
-    ]
-    connections, idle, one_enqueue, steady = medians[sizes[-1]][:4]
-    scale = EXTRAPOLATED_WORKERS / sizes[-1]
-    estimates = (connections * scale, idle, one_enqueue * scale, steady * scale)
-    rows.append(
-        (
-            f"{EXTRAPOLATED_WORKERS:,} (extrapolated, not measured)",
-            *(f"about {format_number(float(f'{value:.2g}'))}" for value in estimates),
-            "unknown",
-            "unknown",
-        )
-    )
-    header = (
-        "Workers",
-        "Idle connections",
-        "Statements/s per idle worker",
-        "Statements caused by one job",
-        f"Statements per job at {JOBS_PER_SECOND} jobs/s",
-        "Wait, p50 (ms)",
-        "Wait, p95 (ms)",
-    )
-    return render_table(header, rows)
-
-
-def render_fleet_cases(results: Results) -> str:
-    rows = (
-        ("One worker whose queue is empty", "idle queue, no jobs"),
-        (
-            f"The same, while another queue receives {JOBS_PER_SECOND} jobs/s",
-            "idle queue, jobs in another queue",
-        ),
-        (
-            f"Two workers at {JOBS_PER_SECOND} jobs/s, after 100,000 jobs under an old snapshot",
-            "old snapshot",
-        ),
-        ("The wait of those jobs, p95", "old snapshot, wait p95"),
-    )
-    return render_table(
-        ("Case", "Result"), [(title, format_median(results, f"fleet/{name}")) for title, name in rows]
-    )
-
-
-def render_monitoring(results: Results) -> str:
-    columns = {
-        "Dashboard": ["dashboard"],
-        "Slowest state's list": [f"{state} jobs" for state in State.values],
-        "Health check": ["health"],
-        "Scrape": ["scrape"],
-        "Autoscaler": ["autoscaler"],
-    }
-    rows = []
-    for table, condition in product(WAITING_PERCENT, ("vacuumed", "not vacuumed")):
-        prefix = f"monitoring/{table}, {condition}"
-        times = [max(results.median(f"{prefix}/{name}") for name in names) for names in columns.values()]
-        rows.append((f"`{table}`, {condition}", *map(format_number, times)))
-    return render_table(("Table", *columns), rows)
-
-
 def render_server(results: Results) -> str:
     return f"PostgreSQL ran with {results.facts['server']}."
 
@@ -258,10 +170,6 @@ SECTIONS = {
     "overhead": render_overhead,
     "memory": render_memory,
     "rate-limits": render_rate_limits,
-    "pruning": render_pruning,
-    "fleet": render_fleet,
-    "fleet-cases": render_fleet_cases,
-    "monitoring": render_monitoring,
     "server": render_server,
 }
 

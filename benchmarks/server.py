@@ -27,9 +27,6 @@ SETTINGS = {
     "max_connections": "400",
     "max_wal_size": "16GB",
     "checkpoint_timeout": "1h",
-    "shared_preload_libraries": "pg_stat_statements",
-    "pg_stat_statements.track": "none",
-    "compute_query_id": "off",
 }
 FLUSH_SAMPLES = 100
 
@@ -50,10 +47,8 @@ def server_url() -> str:
 
 
 def connect(url: str) -> psycopg.Connection:
-    """Return an autocommit connection that pg_stat_statements does not track."""
-    return psycopg.connect(
-        url, autocommit=True, application_name="benchmarks", options="-c pg_stat_statements.track=none"
-    )
+    """Return an autocommit connection."""
+    return psycopg.connect(url, autocommit=True, application_name="benchmarks")
 
 
 def database(server: str, name: str, *, template: str = "template1") -> str:
@@ -64,18 +59,6 @@ def database(server: str, name: str, *, template: str = "template1") -> str:
             sql.SQL("CREATE DATABASE {} TEMPLATE {}").format(sql.Identifier(name), sql.Identifier(template))
         )
     return urlsplit(server)._replace(path=f"/{name}").geturl()
-
-
-def count_statements(url: str) -> bool:
-    """Enable pg_stat_statements for a database. Return False if the server has not loaded it."""
-    with connect(url) as session:
-        if "pg_stat_statements" not in session.execute("SHOW shared_preload_libraries").fetchone()[0]:
-            return False
-        name = sql.Identifier(session.info.dbname)
-        session.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
-        session.execute(sql.SQL("ALTER DATABASE {} SET pg_stat_statements.track = 'top'").format(name))
-        session.execute(sql.SQL("ALTER DATABASE {} SET compute_query_id = 'on'").format(name))
-    return True
 
 
 def measure_flush_milliseconds(url: str) -> float:
@@ -100,9 +83,7 @@ def _configure(url: str) -> bool:
         if session.execute("SHOW max_wal_size").fetchone()[0] == SETTINGS["max_wal_size"]:
             return False
         for name, value in SETTINGS.items():
-            session.execute(
-                sql.SQL("ALTER SYSTEM SET {} = {}").format(sql.Identifier(*name.split(".")), value)
-            )
+            session.execute(sql.SQL("ALTER SYSTEM SET {} = {}").format(sql.Identifier(name), value))
     return True
 
 

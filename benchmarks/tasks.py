@@ -9,11 +9,6 @@ except ImportError:
 
 
 @task
-def noop(text):
-    pass
-
-
-@task
 def insert_note(text):
     jobs.insert_note(text)
 

@@ -1,4 +1,4 @@
-"""Measure how fast workers process a backlog, and check that no job was lost or ran twice."""
+"""Measure how fast workers process a backlog, and check that no job ran twice."""
 
 from __future__ import annotations
 
@@ -23,19 +23,6 @@ COUNT_BLOCKED_WORKERS = """
     SELECT count(DISTINCT split_part(application_name, ' ', 2)) FROM pg_stat_activity
     WHERE datname = current_database() AND wait_event = 'relation'
 """
-# For each library that runs empty jobs: whether any are unfinished, and when those that ran once finished.
-EMPTY_JOB_QUERIES = {
-    "pgqueue": (
-        # The newest job runs last, so a backward scan finds an unfinished job immediately.
-        "SELECT (SELECT id FROM django_pgqueue_job WHERE state IN ('ready', 'running') ORDER BY id DESC LIMIT 1)",
-        "SELECT date_part('epoch', finished_at) FROM django_pgqueue_job"
-        " WHERE state = 'done' AND attempts = 1 AND task = 'benchmarks.tasks.noop'",
-    ),
-    "pgqueuer": (
-        "SELECT max(id) FROM pgqueuer",
-        "SELECT date_part('epoch', created) FROM pgqueuer_log WHERE status = 'successful'",
-    ),
-}
 
 
 class Sample(NamedTuple):
@@ -87,26 +74,6 @@ def get_insert_rate(connection: psycopg.Connection) -> Sample:
     if duplicates := len(rows) - len({text for text, _ in rows}):
         raise RuntimeError(f"{duplicates} jobs ran twice.")
     return calculate_rate([created_at for _, created_at in rows])
-
-
-def measure_empty_jobs(project: Project, count: int, arguments: Sequence[str]) -> Sample:
-    """Enqueue `count` empty jobs, and return how many one worker finishes per second."""
-    unfinished_sql, _ = EMPTY_JOB_QUERIES[project.library]
-    project.call("fill", count, "noop")
-    with connect(project.url) as connection:
-        analyze_tables(connection)
-        with project.run_workers(arguments) as processes:
-            wait_for(lambda: fetch_value(connection, unfinished_sql) is None, processes)
-        return get_finish_rate(connection, project.library, count)
-
-
-def get_finish_rate(connection: psycopg.Connection, library: str, count: int) -> Sample:
-    """Return the rate at which empty jobs finished. Raise RuntimeError unless `count` jobs succeeded once."""
-    _, finish_times_sql = EMPTY_JOB_QUERIES[library]
-    times = [finished_at for (finished_at,) in connection.execute(finish_times_sql)]
-    if len(times) != count:
-        raise RuntimeError(f"Expected {count} jobs to succeed on their first attempt, but {len(times)} did.")
-    return calculate_rate(times)
 
 
 def calculate_rate(times: Sequence[float]) -> Sample:

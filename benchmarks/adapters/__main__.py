@@ -38,14 +38,6 @@ def fill(count, task_name):
     return {"seconds": time.perf_counter() - start}
 
 
-def enqueue_individually(count):
-    """Enqueue empty jobs, each in its own transaction."""
-    start = time.perf_counter()
-    for text in make_arguments(count):
-        adapter.enqueue("noop", text)
-    return {"seconds": time.perf_counter() - start}
-
-
 def enqueue_slowly(count):
     """Enqueue jobs at random intervals that let the worker become idle. The argument is the current time."""
     for _ in range(int(count)):
@@ -53,20 +45,10 @@ def enqueue_slowly(count):
         adapter.enqueue("record_start", str(time.time()))
 
 
-def insert_without_queue(count):
-    """Run the ORM job's function in a plain loop."""
-    from benchmarks.jobs import insert_note
-
-    for text in make_arguments(count):
-        insert_note(text)
-
-
 COMMANDS = {
     "setup": setup,
     "fill": fill,
-    "one": enqueue_individually,
     "trickle": enqueue_slowly,
-    "loop": insert_without_queue,
 }
 
 print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))

@@ -44,10 +44,6 @@ async def run_worker(threads, **options):
     queue = PgQueuer(await connect())
     executor = ThreadPoolExecutor(threads)
 
-    @queue.entrypoint("noop")
-    async def noop(job):
-        pass
-
     @queue.entrypoint("insert_note")
     async def insert_note(job):
         await asyncio.get_running_loop().run_in_executor(executor, jobs.insert_note, job.payload.decode())

@@ -39,14 +39,8 @@ def run_python(*arguments: str | Path) -> None:
 
 
 # This is one test, because concurrent runs would use the same database names.
-def test_quick_benchmarks_finish_without_lost_or_duplicated_jobs(tmp_path: Path) -> None:
+def test_quick_benchmarks_finish_without_duplicated_jobs(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
-    run_python(
-        "-m", "benchmarks", "--quick", "--only", "rate-limits", "pruning", "monitoring", "--output", output
-    )
-    assert {name.partition("/")[0] for name in Results.load(output).samples} == {
-        "rate",
-        "pruning",
-        "monitoring",
-    }
+    run_python("-m", "benchmarks", "--quick", "--only", "rate-limits", "--output", output)
+    assert {name.partition("/")[0] for name in Results.load(output).samples} == {"rate"}
     run_python("-c", COMPARISON_SCRIPT)
