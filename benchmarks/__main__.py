@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import argparse
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
-from .comparison import measure_celery, measure_comparison
+from .comparison import measure_celery, measure_comparison, measure_pick_up
 from .memory import measure_memory
 from .overhead import measure_overhead
-from .publish import PUBLISHED_RESULTS, update_pages
 from .rate_limits import measure_rate_limits
-from .server import WORK, server_url
+from .results import Results
+from .server import LATEST_RESULTS, server_url
+from .workloads import measure_workloads
 
 BENCHMARKS = {
+    "workloads": measure_workloads,
     "comparison": measure_comparison,
+    "pick-up": measure_pick_up,
     "celery": measure_celery,
     "overhead": measure_overhead,
     "memory": measure_memory,
@@ -26,28 +30,40 @@ BENCHMARKS = {
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run one small round, as a smoke test")
+    parser.add_argument("--only", nargs="+", choices=BENCHMARKS, help="run only these benchmarks")
     parser.add_argument(
-        "--output", type=Path, default=WORK / "results.json", help="where to save the samples"
+        "--rounds", type=int, help=f"the number of rounds (default: {WorkloadSizes().rounds})"
     )
-    group = parser.add_mutually_exclusive_group()
-    group.add_argument("--only", nargs="+", choices=BENCHMARKS, help="run only these benchmarks")
-    group.add_argument("--publish", action="store_true", help="update the README and the documentation")
+    parser.add_argument("--output", type=Path, default=LATEST_RESULTS, help="where to save the samples")
+    parser.add_argument("--resume", action="store_true", help="measure only what the output file lacks")
     options = parser.parse_args()
 
-    bench = BenchmarkRun(server_url(), QUICK if options.quick else WorkloadSizes())
-    if options.quick:
-        bench.results.facts["warning"] = "**These figures come from a smoke test and are not meaningful.**"
+    sizes = QUICK if options.quick else WorkloadSizes()
+    if options.rounds:
+        sizes = replace(sizes, rounds=options.rounds)
+    if options.resume:
+        results = Results.load(options.output)
+        if results.is_smoke_test != options.quick:
+            parser.error(f"To resume {options.output}, use --quick only if its run did.")
+    else:
+        results = Results(is_smoke_test=options.quick)
+        if options.output.exists():  # A forgotten --resume must not destroy a long run.
+            options.output.replace(options.output.with_suffix(".previous.json"))
+    results.is_complete = False
+
+    bench = BenchmarkRun(server_url(), sizes, results, options.output)
     for name in options.only or BENCHMARKS:
         print(f"Running {name}", flush=True)
         start = time.monotonic()
-        try:
+        with bench.record_failure(name):
             BENCHMARKS[name](bench)
-        finally:
-            bench.results.save(options.output)
         print(f"Finished {name} in {time.monotonic() - start:.0f} s", flush=True)
-    if options.publish:
-        bench.results.save(PUBLISHED_RESULTS)
-        update_pages()
+    results.is_complete = not (options.only or bench.failures)
+    results.save(options.output)
+    if bench.failures:
+        raise SystemExit(
+            f"Failed: {', '.join(bench.failures)}. Add --resume to measure only what is missing."
+        )
 
 
 if __name__ == "__main__":

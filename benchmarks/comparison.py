@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -12,99 +11,74 @@ from .bench import BenchmarkRun
 from .libraries import LIBRARIES, Tuning
 from .project import Project
 from .server import run_redis
-from .throughput import Sample, measure_orm_jobs, wait_for
+from .throughput import wait_for
 
 DEFAULTS = Tuning(workers=1, options="")
 WARM_UP_JOBS = 3
 # Both of Celery's workers use a pool of child processes by default.
 CELERY_POOL = Tuning(workers=1, options="--concurrency 2")
 CELERY_TASKS = {"acks_late=False": "insert_note", "acks_late=True": "insert_note_and_ack_late"}
+CELERY_BACKLOG = 4_000
+PGQUEUER_DEFAULTS_BACKLOG = 6_000
 
 
 def measure_comparison(bench: BenchmarkRun) -> None:
-    """Measure each library with default options, with its fastest tuning, and tuned for remote servers."""
-    with run_redis() as bench.results.facts["Redis"]:
-        configurations = {
-            "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
-            "tuned": choose_tunings(bench, "tuned"),
-            "remote": choose_tunings(bench, "remote"),
-        }
-        for label, fact in (("tuned", "tuning"), ("remote", "remote tuning")):
-            for library, tuning in configurations[label].items():
-                bench.results.facts[f"{library} {fact}"] = f"{tuning.workers} × `{tuning.options}`"
-        measurements = {
-            f"orm/{library}/{label}": partial(
-                measure_throughput, bench, library, tuning, is_remote=label == "remote"
+    """Measure each library with default options, tuned, and tuned for remote servers."""
+    measurements = {}
+    for name, library in LIBRARIES.items():
+        measure = partial(bench.measure_throughput, name, jobs=library.backlog)
+        measurements[f"orm/{name}/defaults"] = partial(measure, DEFAULTS)
+        measurements[f"orm/{name}/tuned"] = partial(measure, library.tuned, is_tuned=True)
+        bench.results.facts[f"{name} tuning"] = library.tuned.describe()
+        if library.remote:
+            measurements[f"orm/{name}/remote"] = partial(
+                measure, library.remote, is_tuned=True, is_remote=True
             )
-            for label, tunings in configurations.items()
-            for library, tuning in tunings.items()
-        }
-        bench.measure_rates(measurements, bench.sizes.rounds)
-        for label in ("defaults", "tuned"):
-            for library, samples in measure_latencies(bench, configurations[label]).items():
-                p95 = quantiles(samples, n=20, method="inclusive")[-1]
-                bench.results.add(f"latency/{library}/{label}/p50", median(samples), "ms")
-                bench.results.add(f"latency/{library}/{label}/p95", p95, "ms")
+            bench.results.facts[f"{name} remote tuning"] = library.remote.describe()
+    # By default, PgQueuer claims the whole backlog. Stopping it early would time claims whose jobs never count.
+    measurements["orm/pgqueuer/defaults"] = partial(
+        bench.measure_throughput, "pgqueuer", DEFAULTS, jobs=PGQUEUER_DEFAULTS_BACKLOG, must_drain=True
+    )
+    with run_redis() as bench.results.facts["Redis"]:
+        bench.sample_rounds(measurements)
 
 
 def measure_celery(bench: BenchmarkRun) -> None:
     """Measure Celery's tasks on Redis and on this queue, with equal pools and persistent connections."""
+    measure = partial(bench.measure_throughput, jobs=CELERY_BACKLOG, is_tuned=True)
     measurements = {
-        f"celery/{library}/{option}": partial(
-            measure_throughput, bench, library, CELERY_POOL, task_name=task_name
+        f"celery/{library}/{option}{suffix}": partial(
+            measure, library, CELERY_POOL, task_name, stores_results=stores_results
         )
         for library in ("celery", "celery-pgqueue")
         for option, task_name in CELERY_TASKS.items()
+        for suffix, stores_results in (("", False), ("/results", True))
     }
     with run_redis():
-        bench.measure_rates(measurements, bench.sizes.rounds)
+        bench.sample_rounds(measurements)
 
 
-def choose_tunings(bench: BenchmarkRun, label: str) -> dict[str, Tuning]:
-    """Try all tunings for the configuration "tuned" or "remote", and return each library's fastest."""
-    if not bench.sizes.tuning_rounds:
-        return {name: library.tunings[1] for name, library in LIBRARIES.items()}
+def measure_pick_up(bench: BenchmarkRun) -> None:
+    """Measure each library's pick-up latency, with default options and tuned."""
 
-    def get_sample_name(library: str, tuning: Tuning) -> str:
-        return f"tuning/{library}/{label}/{tuning.workers} x {tuning.options}"
+    def measure(label: str, tunings: dict[str, Tuning]) -> None:
+        for library, samples in measure_latencies(bench, tunings).items():
+            p95 = quantiles(samples, n=20, method="inclusive")[-1]
+            bench.results.add(f"latency/{library}/{label}/p50", median(samples), "ms")
+            bench.results.add(f"latency/{library}/{label}/p95", p95, "ms")
 
-    def get_fastest_tuning(library: str) -> Tuning:
-        return max(
-            LIBRARIES[library].tunings,
-            key=lambda tuning: bench.results.median(get_sample_name(library, tuning)),
-        )
-
-    measurements = {
-        get_sample_name(name, tuning): partial(
-            measure_throughput, bench, name, tuning, is_remote=label == "remote"
-        )
-        for name, library in LIBRARIES.items()
-        for tuning in library.tunings
+    configurations = {
+        "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
+        "tuned": {name: library.tuned for name, library in LIBRARIES.items()},
     }
-    bench.measure_rates(measurements, bench.sizes.tuning_rounds)
-    return {name: get_fastest_tuning(name) for name in LIBRARIES}
-
-
-def measure_throughput(
-    bench: BenchmarkRun,
-    library: str,
-    tuning: Tuning,
-    scale: float = 1,
-    *,
-    is_remote: bool = False,
-    task_name: str = "insert_note",
-) -> Sample:
-    """Return how many ORM jobs a library runs per second."""
-    # By default, PgQueuer claims the whole backlog. Stopping it early would time claims whose jobs never count.
-    must_drain = library == "pgqueuer" and tuning == DEFAULTS
-    return measure_orm_jobs(
-        bench.create_project(library, is_tuned=tuning != DEFAULTS, is_remote=is_remote),
-        round(bench.sizes.orm_jobs * LIBRARIES[library].backlog_fraction * scale),
-        task_name=task_name,
-        options=tuning.options,
-        workers=tuning.workers,
-        seconds=math.inf if must_drain else bench.sizes.min_sample_seconds,
-    )
+    with run_redis():
+        bench.run_rounds(
+            {
+                f"latency/{label}": partial(measure, label, tunings)
+                for label, tunings in configurations.items()
+            },
+            1,
+        )
 
 
 def measure_latencies(bench: BenchmarkRun, tunings: dict[str, Tuning]) -> dict[str, list[float]]:
@@ -118,14 +92,14 @@ def measure_latencies(bench: BenchmarkRun, tunings: dict[str, Tuning]) -> dict[s
         for library, tuning in tunings.items():
             project = bench.create_project(library, is_tuned=tuning != DEFAULTS)
             project.call("fill", 1, "record_start")  # This job shows when the worker is ready.
-            workers += stack.enter_context(project.run_workers(project.get_worker_arguments(tuning.options)))
+            workers += stack.enter_context(project.run_workers(tuning.options))
             projects.append(project)
-        wait_for(lambda: all(project.read_starts() for project in projects), workers)
+        wait_for(lambda: all(project.read_records() for project in projects), workers)
         list(executor.map(lambda project: project.call("trickle", count), projects))
-        wait_for(lambda: all(len(project.read_starts()) > count for project in projects), workers)
+        wait_for(lambda: all(len(project.read_records()) > count for project in projects), workers)
     return {project.library: get_latencies(project)[1 + WARM_UP_JOBS :] for project in projects}
 
 
 def get_latencies(project: Project) -> list[float]:
     """Return each job's pick-up latency in milliseconds, in the order of enqueueing."""
-    return [(started_at - enqueued_at) * 1000 for enqueued_at, started_at in sorted(project.read_starts())]
+    return [(started_at - enqueued_at) * 1000 for enqueued_at, started_at in sorted(project.read_records())]

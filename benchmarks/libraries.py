@@ -1,4 +1,4 @@
-"""The compared queue libraries, and the worker options that are tried for each."""
+"""The compared queue libraries, and the worker options of each."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -10,6 +10,10 @@ class Tuning(NamedTuple):
     workers: int
     options: str
 
+    def describe(self) -> str:
+        """Return the text for published tables."""
+        return f"{self.workers} × `{self.options}`" if self.options else f"{self.workers} × defaults"
+
 
 @dataclass(frozen=True, kw_only=True)
 class Library:
@@ -19,21 +23,23 @@ class Library:
         title: The name in published tables.
         adapter: The module in `benchmarks.adapters`.
         worker: The arguments to `python` that start a worker with default options.
-        tunings: The candidates for the tuned configuration. The fastest is published.
+        tuned: The configuration that ran the most ORM jobs on two cores, with a local database.
+        backlog: A number of ORM jobs that usually outlasts a sample.
+        remote: The configuration with eight slots for a remote database, if the library is measured with one.
         requirement: The package to install in a separate virtual environment.
         apps: The entries for INSTALLED_APPS.
         backend: The `django.tasks` backend, if the library has one.
-        backlog_fraction: Shrinks the backlog of a library that is slow to enqueue it.
     """
 
     title: str
     adapter: str
     worker: str
-    tunings: tuple[Tuning, ...]
+    tuned: Tuning
+    backlog: int
+    remote: Tuning | None = None
     requirement: str = ""
     apps: tuple[str, ...] = ()
     backend: str = ""
-    backlog_fraction: float = 1.0
 
 
 LIBRARIES = {
@@ -43,33 +49,29 @@ LIBRARIES = {
         apps=("django_pgqueue",),
         backend="django_pgqueue.backend.PgQueueBackend",
         worker="-m django runworker",
-        tunings=(Tuning(1, "--concurrency 8"), Tuning(2, "--concurrency 4"), Tuning(4, "--concurrency 1")),
+        tuned=Tuning(4, "--concurrency 1"),
+        remote=Tuning(2, "--concurrency 4"),
+        backlog=16_000,
     ),
     "celery": Library(
         title="Celery with Redis",
         adapter="celery",
         requirement="celery[redis]",
-        backlog_fraction=0.5,
         worker="-m celery --app benchmarks.adapters.celery worker",
-        tunings=(
-            Tuning(1, "--concurrency 4 --prefetch-multiplier 64"),
-            Tuning(4, "--pool solo --prefetch-multiplier 64"),
-            Tuning(8, "--pool solo --prefetch-multiplier 64"),
-        ),
+        tuned=Tuning(4, "--pool solo --prefetch-multiplier 64"),
+        remote=Tuning(8, "--pool solo --prefetch-multiplier 64"),
+        backlog=8_000,
     ),
     "celery-pgqueue": Library(
         title="Celery on this queue",
         adapter="celery",
         apps=("django_pgqueue", "django_pgqueue.contrib.celery"),
         backend="django_pgqueue.backend.PgQueueBackend",
-        backlog_fraction=0.3,
         worker="-m django runworker",
         # Like Celery's solo pool, the thread pool runs jobs in the worker's own process.
-        tunings=(
-            Tuning(1, "--concurrency 4"),
-            Tuning(2, "--pool threads --concurrency 4"),
-            Tuning(4, "--pool threads --concurrency 1"),
-        ),
+        tuned=Tuning(2, "--pool threads --concurrency 4"),
+        remote=Tuning(2, "--pool threads --concurrency 4"),
+        backlog=4_000,
     ),
     "django-ox": Library(
         title="django-ox",
@@ -77,13 +79,9 @@ LIBRARIES = {
         requirement="django-ox",
         apps=("django_ox",),
         backend="django_ox.backend.OxBackend",
-        backlog_fraction=0.3,
         worker="-m django ox_worker",
-        tunings=(
-            Tuning(1, "--interval 0.1 --verbosity 0 --concurrency 8"),
-            Tuning(2, "--interval 0.1 --verbosity 0 --concurrency 4"),
-            Tuning(4, "--interval 0.1 --verbosity 0"),
-        ),
+        tuned=Tuning(4, "--interval 0.1 --verbosity 0"),
+        backlog=3_000,
     ),
     "django-tasks-db": Library(
         title="django-tasks-db",
@@ -91,11 +89,9 @@ LIBRARIES = {
         requirement="django-tasks-db",
         apps=("django_tasks_db",),
         backend="django_tasks_db.DatabaseBackend",
-        backlog_fraction=0.3,
         worker="-m django db_worker",
-        tunings=tuple(
-            Tuning(workers, "--interval 0.1 --verbosity 0 --no-startup-delay") for workers in (2, 4, 8)
-        ),
+        tuned=Tuning(4, "--interval 0.1 --verbosity 0 --no-startup-delay"),
+        backlog=3_000,
     ),
     "pgqueuer": Library(
         title="PgQueuer",
@@ -103,10 +99,9 @@ LIBRARIES = {
         requirement="pgqueuer[asyncpg]",
         worker="-m benchmarks.adapters.pgqueuer",
         # Without a limit on concurrent tasks, the first worker would claim the whole backlog.
-        tunings=tuple(
-            Tuning(workers, f"--threads {threads} --batch-size 50 --max-concurrent-tasks 100")
-            for workers, threads in ((1, 8), (2, 4), (4, 1))
-        ),
+        tuned=Tuning(1, "--threads 8 --batch-size 50 --max-concurrent-tasks 100"),
+        remote=Tuning(2, "--threads 4 --batch-size 50 --max-concurrent-tasks 100"),
+        backlog=12_000,
     ),
     "procrastinate": Library(
         title="Procrastinate",
@@ -114,6 +109,7 @@ LIBRARIES = {
         requirement="procrastinate[django]",
         apps=("procrastinate.contrib.django",),
         worker="-m django procrastinate worker",
-        tunings=(Tuning(1, "--concurrency 8"), Tuning(2, "--concurrency 4"), Tuning(4, "--concurrency 1")),
+        tuned=Tuning(4, "--concurrency 1"),
+        backlog=3_000,
     ),
 }

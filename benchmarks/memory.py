@@ -6,13 +6,11 @@ number of jobs, so they reach `--max-tasks-per-child` together.
 
 from __future__ import annotations
 
-import random
 import sys
-
-import psutil
+from functools import partial
 
 from .bench import BenchmarkRun
-from .project import Project, install_environment
+from .project import Project, install_environment, list_process_tree
 from .server import connect, run_redis
 from .throughput import fetch_value, wait_for
 
@@ -47,9 +45,8 @@ def measure_memory(bench: BenchmarkRun) -> None:
         print("  Skipped, because only Linux reports the proportional set size.")
         return
     with run_redis() as bench.results.facts["Redis"]:
-        for _ in range(bench.sizes.memory_rounds):
-            for name in random.sample(list(WORKERS), len(WORKERS)):
-                measure_worker(bench, name)
+        cases = {f"memory/{name}": partial(measure_worker, bench, name) for name in WORKERS}
+        bench.run_rounds(cases, bench.sizes.memory_rounds)
 
 
 def measure_worker(bench: BenchmarkRun, name: str) -> None:
@@ -58,11 +55,12 @@ def measure_worker(bench: BenchmarkRun, name: str) -> None:
     options += f" --concurrency {CHILDREN} --max-tasks-per-child {bench.sizes.jobs_per_child}"
     count = CHILDREN * (bench.sizes.jobs_per_child + 1)
     project = LargeProject(library, bench.copy("memory", library))
+    project.clear_redis()
     project.call("fill", count, "wait_for_lock")
     with connect(project.url) as gate:
         gate.execute("SELECT pg_advisory_lock(n) FROM generate_series(0, %s - 1) AS n", [count])
         locks = iter(range(count))
-        with project.run_workers(project.get_worker_arguments(options)) as (worker,):
+        with project.run_workers(options) as (worker,):
 
             def wait_until_children_are_busy() -> None:
                 wait_for(lambda: fetch_value(gate, COUNT_WAITING_JOBS) == CHILDREN, [worker])
@@ -73,27 +71,20 @@ def measure_worker(bench: BenchmarkRun, name: str) -> None:
                 wait_until_children_are_busy()
 
             wait_until_children_are_busy()
-            bench.results.add(f"memory/{name}/start", get_cpu_seconds(worker.pid), "s")
+            start_seconds = get_cpu_seconds(worker.pid)
 
             for _ in range(bench.sizes.jobs_per_child - 1):
                 start_next_jobs()
             processes = list_process_tree(worker.pid)
             pss = sum(process.memory_full_info().pss for process in processes)
-            bench.results.add(f"memory/{name}/pss", pss / 2**20, "MB")
 
             before = get_cpu_seconds(worker.pid)
             start_next_jobs()
             wait_for(lambda: sum(not process.is_running() for process in processes) == CHILDREN, [worker])
-            bench.results.add(
-                f"memory/{name}/replace", (get_cpu_seconds(worker.pid) - before) / CHILDREN, "s"
-            )
-            gate.execute("SELECT pg_advisory_unlock_all()")
-
-
-def list_process_tree(pid: int) -> list[psutil.Process]:
-    """Return a process and all its descendants."""
-    root = psutil.Process(pid)
-    return [root, *root.children(recursive=True)]
+            replace_seconds = (get_cpu_seconds(worker.pid) - before) / CHILDREN
+    bench.results.add(f"memory/{name}/start", start_seconds, "s")
+    bench.results.add(f"memory/{name}/pss", pss / 2**20, "MB")
+    bench.results.add(f"memory/{name}/replace", replace_seconds, "s")
 
 
 def get_cpu_seconds(pid: int) -> float:

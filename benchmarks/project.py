@@ -10,18 +10,28 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+import psutil
+
 from testproject.lab.processes import Process
-from testproject.lab.waiting import WaitTimeout
 
 from .libraries import LIBRARIES
 from .network import REMOTE_DELAY_SECONDS, delay_database, delay_server
-from .server import REDIS_SOCKET, WORK
+from .records import read_records
+from .server import REDIS_SOCKET, WORK, call_redis
 
 ROOT = Path(__file__).resolve().parent.parent
-STOP_SECONDS = 15
+TIMEOUT_SECONDS = 60
+
+
+class Backlog(NamedTuple):
+    """Jobs that are enqueued before the workers start. They take turns using the `arguments`, if there are any."""
+
+    task_name: str
+    count: int
+    arguments: tuple[int, ...] = ()
 
 
 def install_library(name: str) -> Path:
@@ -58,20 +68,34 @@ class Project:
         url: The database's URL.
         is_tuned: Whether to use persistent database connections instead of Django's default.
         is_remote: Whether to add REMOTE_DELAY_SECONDS to each of the workers' round trips to PostgreSQL and Redis.
+        stores_results: Whether Celery has a result backend in Redis.
     """
 
-    def __init__(self, library: str, url: str, *, is_tuned: bool = False, is_remote: bool = False) -> None:
+    def __init__(
+        self,
+        library: str,
+        url: str,
+        *,
+        is_tuned: bool = False,
+        is_remote: bool = False,
+        stores_results: bool = False,
+    ) -> None:
         self.library = library
         self.url = url
         self.is_tuned = is_tuned
         self.is_remote = is_remote
-        self.configurations = {"defaults": LIBRARIES[library].worker.split()}
-        self.python = install_library(library)
+        self.stores_results = stores_results
+        if stores_results and library == "celery-pgqueue":  # The current environment has no client for Redis.
+            requirements = ("celery[redis]", "django-tasks")
+            self.python = install_environment(library, requirements, pinned=("celery", "kombu", "cronsim"))
+        else:
+            self.python = install_library(library)
         database_name = urlsplit(url).path.lstrip("/")
         self._log = WORK / f"{database_name}.log"
-        self._starts = WORK / f"{database_name}.starts"
-        self._log.write_text("")
-        self._starts.write_text("")
+        self._records = WORK / f"{database_name}.records"
+        self._active_workers = WORK / f"{database_name}.workers"
+        for path in (self._log, self._records, self._active_workers):
+            path.write_text("")
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables for the project's subprocesses."""
@@ -81,7 +105,9 @@ class Project:
             "PGQUEUE_DATABASE_URL": self.url,
             "BENCHMARK_LIBRARY": self.library,
             "BENCHMARK_REDIS_SOCKET": str(REDIS_SOCKET),
-            "BENCHMARK_STARTS": str(self._starts),
+            "BENCHMARK_RECORDS": str(self._records),
+            "BENCHMARK_ACTIVE_WORKERS": str(self._active_workers),
+            **({"BENCHMARK_STORES_RESULTS": "1"} if self.stores_results else {}),
             **({"BENCHMARK_TUNED": "1"} if self.is_tuned else {}),
         }
 
@@ -93,19 +119,21 @@ class Project:
             env=self.environment(),
             capture_output=True,
             text=True,
+            timeout=TIMEOUT_SECONDS,
         )
         if process.returncode:
             raise RuntimeError(f"The command {command!r} failed for {self.library}:\n{process.stderr}")
         return json.loads(process.stdout.splitlines()[-1])
 
-    def get_worker_arguments(self, options: str = "") -> list[str]:
-        """Return the arguments to `python` that start a worker with these command-line options."""
-        return [*self.configurations["defaults"], *options.split()]
+    def clear_redis(self) -> None:
+        """Delete the messages and results of earlier projects, if this project uses Redis."""
+        if self.library == "celery" or self.stores_results:
+            call_redis("FLUSHDB")
 
     @contextmanager
-    def run_workers(self, arguments: Sequence[str], count: int = 1) -> Iterator[list[Process]]:
-        """Run `count` workers. On exit, stop them gracefully and kill any that time out."""
-        command = [self.python, *arguments]
+    def run_workers(self, options: str = "", count: int = 1) -> Iterator[list[Process]]:
+        """Run `count` workers with these command-line options. On exit, kill them and their child processes."""
+        command = [self.python, *LIBRARIES[self.library].worker.split(), *options.split()]
         environment = self.environment()
         with ExitStack() as stack:
             if self.is_remote:
@@ -114,20 +142,31 @@ class Project:
                 environment |= {"PGQUEUE_DATABASE_URL": url, "BENCHMARK_REDIS_SOCKET": str(redis_socket)}
             workers = []
             for number in range(count):
-                env = {**environment, "PGAPPNAME": f"worker {number}"}  # Identifies the worker's sessions.
+                env = {**environment, "BENCHMARK_WORKER": str(number)}
                 workers.append(
                     stack.enter_context(Process(self.library, command, log=self._log, env=env, cwd=ROOT))
                 )
-            try:
-                yield workers
-            finally:
-                for worker in workers:
-                    worker.stop()
-                with suppress(WaitTimeout):  # The ExitStack kills the remaining workers.
-                    for worker in workers:
-                        worker.wait(STOP_SECONDS)
+                stack.callback(kill_process_tree, workers[-1])
+            yield workers
 
-    def read_starts(self) -> list[tuple[float, float]]:
-        """Return the argument and the start time of each job that has called `jobs.record_start()`."""
-        lines = self._starts.read_text().splitlines()
-        return [(float(argument), float(started_at)) for argument, started_at in map(str.split, lines)]
+    def count_active_workers(self) -> int:
+        """Return the number of workers that have started a job."""
+        return len(set(self._active_workers.read_text().split()))
+
+    def read_records(self) -> list[tuple[float, float]]:
+        """Return the argument and the time of each call to `jobs.record_time()`."""
+        return read_records(self._records)
+
+
+def list_process_tree(pid: int) -> list[psutil.Process]:
+    """Return a process and all its descendants."""
+    root = psutil.Process(pid)
+    return [root, *root.children(recursive=True)]
+
+
+def kill_process_tree(worker: Process) -> None:
+    """Kill a worker and its descendants. A graceful shutdown would wait for jobs that no longer count."""
+    if worker.returncode is None:
+        for process in list_process_tree(worker.pid):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()

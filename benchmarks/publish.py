@@ -1,10 +1,11 @@
-"""Write the results in results.json to the README, the documentation and the chart.
+"""Copy the results of a run to results.json, and write them to the README, the documentation and the chart.
 
-`python -m benchmarks --publish` does this after a run. Run `python -m benchmarks.publish` to repeat it.
+Without an argument, write the results that are already in results.json.
 """
 
 from __future__ import annotations
 
+import argparse
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -74,13 +75,12 @@ def render_summary(results: Results) -> str:
         )
         for name, library in LIBRARIES.items()
     ]
-    warning = results.facts.get("warning", "")
     header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
     machine = (
         "Measured on {date} with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and Redis {Redis}, "
         "all on one machine ({CPU})."
     )
-    return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)} {warning}".rstrip()
+    return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)}"
 
 
 def render_comparison(results: Results) -> str:
@@ -174,9 +174,8 @@ SECTIONS = {
 }
 
 
-def render_files() -> dict[Path, str]:
+def render_files(results: Results) -> dict[Path, str]:
     """Return the up-to-date contents of the pages and the chart."""
-    results = Results.load(PUBLISHED_RESULTS)
 
     def render_section(match: re.Match[str]) -> str:
         return f"{match[1]}\n\n{SECTIONS[match[2]](results)}\n\n{match[3]}"
@@ -185,11 +184,21 @@ def render_files() -> dict[Path, str]:
     return {**pages, CHART: render_chart(results)}
 
 
-def update_pages() -> None:
-    """Write the pages and the chart."""
-    for path, text in render_files().items():
-        path.write_text(text)
+def publish(path: Path) -> None:
+    """Write results.json, the pages and the chart. Exit with an error unless `path` holds a full run."""
+    results = Results.load(path)
+    if results.is_smoke_test:
+        raise SystemExit(f"{path} comes from a smoke test. Run the benchmarks without --quick.")
+    if not results.is_complete:
+        raise SystemExit(f"{path} is incomplete. Run python -m benchmarks --resume --output {path}.")
+    for page, text in render_files(results).items():
+        page.write_text(text)
+    results.save(PUBLISHED_RESULTS)
 
 
 if __name__ == "__main__":
-    update_pages()
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.publish", description=__doc__)
+    parser.add_argument(
+        "results", type=Path, nargs="?", default=PUBLISHED_RESULTS, help="a run's output file"
+    )
+    publish(parser.parse_args().results)

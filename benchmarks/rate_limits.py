@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from functools import partial
 
 from .bench import BenchmarkRun
-from .throughput import calculate_rate, wait_for
+from .throughput import Window, wait_for
 
 # Pairs of a rate and a number of workers. `Rate(20)` is the highest rate whose default burst is 1.
 CASES = ((100, 1), (100, 4), (20, 1))
@@ -13,18 +14,25 @@ CASES = ((100, 1), (100, 4), (20, 1))
 
 def measure_rate_limits(bench: BenchmarkRun) -> None:
     """Measure the mean and the peak start rate of a backlog of rate-limited jobs."""
-    for rate, workers in CASES:
-        starts = get_start_times(bench, rate, workers)
-        peak = max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
-        bench.results.add(f"rate/{rate}/{workers}/mean", calculate_rate(starts).rate, "starts/s")
-        bench.results.add(f"rate/{rate}/{workers}/peak", peak, "starts/s")
+    cases = {f"rate/{rate}/{workers}": partial(measure_rate, bench, rate, workers) for rate, workers in CASES}
+    bench.run_rounds(cases, 1)
+
+
+def measure_rate(bench: BenchmarkRun, rate: int, workers: int) -> None:
+    """Record the peak start rate, and the mean after the warm-up."""
+    starts = get_start_times(bench, rate, workers)
+    peak = max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
+    first = starts[bisect_left(starts, starts[0] + bench.sizes.warm_up_seconds)]
+    mean = Window(first, starts[-1] - first).calculate_rate(starts)
+    bench.results.add(f"rate/{rate}/{workers}/mean", mean, "starts/s")
+    bench.results.add(f"rate/{rate}/{workers}/peak", peak, "starts/s")
 
 
 def get_start_times(bench: BenchmarkRun, rate: int, workers: int) -> list[float]:
     """Run a backlog of jobs with a rate limit, and return their start times in order."""
     count = rate * bench.sizes.rate_seconds
-    project = bench.create_project()
+    project = bench.create_project("pgqueue")
     project.call("fill", count, f"rate_{rate}")
-    with project.run_workers(project.get_worker_arguments(), workers) as processes:
-        wait_for(lambda: len(project.read_starts()) >= count, processes)
-    return sorted(started_at for _, started_at in project.read_starts())
+    with project.run_workers(count=workers) as processes:
+        wait_for(lambda: len(project.read_records()) >= count, processes)
+    return sorted(started_at for _, started_at in project.read_records())

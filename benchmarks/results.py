@@ -10,11 +10,23 @@ from statistics import median
 
 @dataclass(slots=True)
 class Results:
-    """Samples and their units by name, and `facts` such as software versions and the chosen worker options."""
+    """The results of a run.
+
+    Attributes:
+        facts: Details such as software versions.
+        samples: Each measurement's values, by name.
+        units: Each measurement's unit, by name.
+        finished_rounds: The number of rounds that each case has finished, from which a run can be resumed.
+        is_smoke_test: Whether the samples are too small to mean anything.
+        is_complete: Whether every case of every benchmark has finished.
+    """
 
     facts: dict[str, str] = field(default_factory=dict)
     samples: dict[str, list[float]] = field(default_factory=dict)
     units: dict[str, str] = field(default_factory=dict)
+    finished_rounds: dict[str, int] = field(default_factory=dict)
+    is_smoke_test: bool = False
+    is_complete: bool = False
 
     def add(self, name: str, value: float, unit: str) -> None:
         """Record a sample, rounded to five significant digits."""
@@ -31,8 +43,10 @@ class Results:
         return [value / base for value, base in zip(self.samples[name], self.samples[baseline], strict=True)]
 
     def save(self, path: Path) -> None:
-        """Write the results to a JSON file."""
-        path.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        """Write the results to a JSON file. An interruption leaves the file's previous contents."""
+        temporary = path.with_suffix(".tmp")
+        temporary.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        temporary.replace(path)
 
     @classmethod
     def load(cls, path: Path) -> Results:

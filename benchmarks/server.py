@@ -18,6 +18,7 @@ from testproject import embedded
 from testproject.lab.processes import Process
 
 WORK = Path(__file__).resolve().parent / ".work"
+LATEST_RESULTS = WORK / "results.json"
 # The path of a socket must be short, so it cannot be in WORK.
 REDIS_SOCKET = Path(tempfile.gettempdir()) / f"pgqueue-benchmark-redis-{os.getpid()}.sock"
 # Commits stay durable. Checkpoints are postponed to reduce noise. This omits the full-page writes that follow
@@ -61,6 +62,14 @@ def database(server: str, name: str, *, template: str = "template1") -> str:
     return urlsplit(server)._replace(path=f"/{name}").geturl()
 
 
+def analyze_tables(url: str) -> None:
+    """Update the planner's statistics for the tables that contain rows, as autovacuum eventually would."""
+    tables = "SELECT relid::regclass::text FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
+    with connect(url) as session:
+        for (table,) in session.execute(tables).fetchall():
+            session.execute(f"ANALYZE {table}")
+
+
 def measure_flush_milliseconds(url: str) -> float:
     """Return how much longer a commit takes if it waits for the server to flush its WAL to disk."""
     seconds: dict[str, list[float]] = {"off": [], "local": []}
@@ -85,6 +94,11 @@ def _configure(url: str) -> bool:
         for name, value in SETTINGS.items():
             session.execute(sql.SQL("ALTER SYSTEM SET {} = {}").format(sql.Identifier(name), value))
     return True
+
+
+def call_redis(*arguments: str) -> None:
+    """Run a command on the server that `run_redis()` has started."""
+    subprocess.run(["redis-cli", "-e", "-s", REDIS_SOCKET, *arguments], check=True, stdout=subprocess.DEVNULL)
 
 
 @contextmanager

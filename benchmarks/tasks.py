@@ -15,4 +15,4 @@ def insert_note(text):
 
 @task
 def record_start(enqueued_at):
-    jobs.record_start(enqueued_at)
+    jobs.record_time(enqueued_at)

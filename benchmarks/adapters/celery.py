@@ -14,12 +14,15 @@ if not apps.apps_ready:  # `celery worker` imports this module before it sets up
 from benchmarks import jobs
 
 USES_REDIS = not apps.is_installed("django_pgqueue")
+REDIS_URL = f"redis+socket://{os.environ['BENCHMARK_REDIS_SOCKET']}"
 
 app = Celery("benchmarks")
 if USES_REDIS:
-    app.conf.broker_url = f"redis+socket://{os.environ['BENCHMARK_REDIS_SOCKET']}"
+    app.conf.broker_url = REDIS_URL
 else:
     app.conf.broker_transport = "django_pgqueue.contrib.celery:Transport"
+if "BENCHMARK_STORES_RESULTS" in os.environ:
+    app.conf.result_backend = REDIS_URL
 if settings.IS_TUNED and USES_REDIS:
     # Without this option, Celery closes Django's connections after every task, regardless of CONN_MAX_AGE.
     app.conf["CELERY_DB_REUSE_MAX"] = 1_000_000
@@ -39,7 +42,22 @@ def insert_note_and_ack_late(text):
 
 @app.task(name="record_start")
 def record_start(enqueued_at):
-    jobs.record_start(enqueued_at)
+    jobs.record_time(enqueued_at)
+
+
+@app.task(name="wait")
+def wait(milliseconds):
+    jobs.wait(milliseconds)
+
+
+@app.task(name="run_queries")
+def run_queries(text):
+    jobs.run_queries(text)
+
+
+@app.task(name="compute")
+def compute(text):
+    jobs.compute(text)
 
 
 @app.task(name="wait_for_lock")
@@ -53,8 +71,5 @@ def enqueue(task_name, argument):
 
 
 def enqueue_many(task_name, arguments):
-    if USES_REDIS:  # The other libraries get a new database for each measurement.
-        with app.connection_for_write() as connection:
-            connection.default_channel.client.flushall()
     for argument in arguments:
         enqueue(task_name, argument)

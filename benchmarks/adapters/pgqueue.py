@@ -1,7 +1,35 @@
-"""The adapter for django_pgqueue, with tasks for the features that only it has."""
+"""The adapter for django_pgqueue, with the tasks that the other `django.tasks` backends do not run."""
+
+from django.db import transaction
 
 from benchmarks import jobs, tasks
 from django_pgqueue import Rate, task
+
+
+@task
+def wait(milliseconds):
+    jobs.wait(milliseconds)
+
+
+@task
+def run_queries(text):
+    jobs.run_queries(text)
+
+
+@task
+def compute(text):
+    jobs.compute(text)
+
+
+@task
+async def wait_async(milliseconds):
+    await jobs.wait_async(milliseconds)
+
+
+@task
+def insert_note_atomically(text):
+    with transaction.atomic():
+        jobs.insert_note(text)
 
 
 @task(takes_context=True)
@@ -17,12 +45,12 @@ def insert_note_at_most_once(text):
 
 @task(rate=Rate(100))
 def rate_100(text):
-    jobs.record_start(text)
+    jobs.record_time(text)
 
 
 @task(rate=Rate(20))
 def rate_20(text):
-    jobs.record_start(text)
+    jobs.record_time(text)
 
 
 def get_task(name):

@@ -44,13 +44,21 @@ async def run_worker(threads, **options):
     queue = PgQueuer(await connect())
     executor = ThreadPoolExecutor(threads)
 
-    @queue.entrypoint("insert_note")
-    async def insert_note(job):
-        await asyncio.get_running_loop().run_in_executor(executor, jobs.insert_note, job.payload.decode())
+    def register_on_threads(function):
+        @queue.entrypoint(function.__name__)
+        async def run(job):
+            await asyncio.get_running_loop().run_in_executor(executor, function, job.payload.decode())
+
+    for function in (jobs.insert_note, jobs.wait, jobs.run_queries, jobs.compute):
+        register_on_threads(function)
+
+    @queue.entrypoint("wait_async")
+    async def wait_async(job):
+        await jobs.wait_async(job.payload.decode())
 
     @queue.entrypoint("record_start")
     async def record_start(job):
-        jobs.record_start(job.payload.decode())
+        jobs.record_time(job.payload.decode())
 
     await queue.run(**options)
 

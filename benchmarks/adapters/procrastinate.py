@@ -12,7 +12,7 @@ def insert_note(argument):
 
 @app.task(name="record_start")
 def record_start(argument):
-    jobs.record_start(argument)
+    jobs.record_time(argument)
 
 
 def enqueue(task_name, argument):
