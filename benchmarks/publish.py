@@ -13,12 +13,14 @@ from statistics import median, quantiles
 
 from .chart import render_chart
 from .comparison import CELERY_TASKS
-from .libraries import LIBRARIES
+from .libraries import LIBRARIES, Tuning
 from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
 from .project import ROOT
 from .rate_limits import CASES
 from .results import Results, format_number
+from .workloads import BURST_WORKERS
+from .workloads import CASES as WORKLOAD_CASES
 
 PUBLISHED_RESULTS = ROOT / "benchmarks" / "results.json"
 PAGES = (ROOT / "README.md", ROOT / "docs" / "reference" / "benchmarks.md")
@@ -27,10 +29,17 @@ CHART = ROOT / "docs" / "images" / "benchmarks.svg"
 SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
 MIN_SAMPLES_FOR_QUARTILES = 5
 LABELS = ("defaults", "tuned")
-# The title, measurement and baseline of each row.
+WORKLOAD_TITLES = {
+    "burst": "Burst: wait of the last job",
+    "neighbor": "Busy neighbor: time for 20 queries",
+    "async": "Async jobs: busy slots",
+    "mixed": "Mixed jobs: busy slots",
+}
+# The title and measurement of each row, and those of its baseline.
 OVERHEAD_ROWS = (
-    ("ORM job in `complete()`, one slot", "complete", "The ORM job, one slot", "insert"),
-    ("ORM job with `max_attempts=1`, one slot", "at most once", "The ORM job, one slot", "insert"),
+    ("In `complete()`", "complete", "In `atomic()`", "atomic"),
+    ("In `complete()`", "complete", "Without a transaction", "insert"),
+    ("With `max_attempts=1`", "at most once", "With the default `max_attempts`", "insert"),
 )
 
 
@@ -59,9 +68,8 @@ def render_rounds(results: Results) -> str:
     rounds = len(results.samples["orm/pgqueue/tuned"])
     spread = "range" if rounds < MIN_SAMPLES_FOR_QUARTILES else "quartiles"
     return (
-        f"The figures on this page come from one run. Throughput is the median of {rounds} rounds, "
+        f"The figures on this page come from one run. Unless stated otherwise, each is the median of {rounds} rounds, "
         f"with the {spread} in parentheses. "
-        f"The shortest sample lasted {min(results.samples['sample length']):.1f} seconds. "
         f"A commit waited {format_range(results.samples['flush'])} ms for the disk."
     )
 
@@ -72,15 +80,39 @@ def render_summary(results: Results) -> str:
             library.title,
             *(format_median(results, f"orm/{name}/{label}") for label in LABELS),
             *(format_median(results, f"latency/{name}/{label}/p50") for label in LABELS),
+            results.facts[f"{name} tuning"],
         )
         for name, library in LIBRARIES.items()
     ]
-    header = ("Queue", "ORM job, defaults", "ORM job, tuned", "Pick-up, defaults", "Pick-up, tuned")
+    header = (
+        "Queue",
+        "ORM job, defaults",
+        "ORM job, tuned",
+        "Pick-up, defaults",
+        "Pick-up, tuned",
+        "Tuned workers",
+    )
     machine = (
         "Measured on {date} with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and Redis {Redis}, "
         "all on one machine ({CPU})."
     )
     return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)}"
+
+
+def render_workloads(results: Results) -> str:
+    rows = []
+    for workload, cases in WORKLOAD_CASES.items():
+        title = WORKLOAD_TITLES[workload]
+        for case_name, (library, options) in cases.items():
+            name = f"workloads/{workload}/{case_name}"
+            samples, unit = results.samples[name], results.units[name]
+            result = f"{format_range(samples)} {unit}"
+            if workload == "burst":
+                result += f", slowest of {len(samples)}: {format_number(max(samples))} {unit}"
+            count = BURST_WORKERS if workload == "burst" else 1
+            rows.append((title, LIBRARIES[library].title, Tuning(count, options).describe(), result))
+            title = ""
+    return render_table(("Workload", "Queue", "Workers and options", "Result"), rows)
 
 
 def render_comparison(results: Results) -> str:
@@ -105,6 +137,7 @@ def render_remote(results: Results) -> str:
             format_range(results.samples[f"orm/{name}/remote"]),
         )
         for name, library in LIBRARIES.items()
+        if library.remote
     ]
     title = f"ORM jobs/s with {REMOTE_DELAY_SECONDS * 1000:g} ms added"
     return render_table(("Queue", "Workers and options", title), rows)
@@ -112,11 +145,14 @@ def render_remote(results: Results) -> str:
 
 def render_celery(results: Results) -> str:
     rows = []
-    for option in CELERY_TASKS:
-        queue, redis = f"celery/celery-pgqueue/{option}", f"celery/celery/{option}"
-        samples = (results.samples[queue], results.samples[redis], results.ratios(queue, redis))
-        rows.append((f"`{option}`", *map(format_range, samples)))
-    return render_table(("Celery task", "Jobs/s on this queue", "Jobs/s with Redis", "Ratio"), rows)
+    for backend, suffix in (("None", ""), ("Redis", "/results")):
+        for option in CELERY_TASKS:
+            queue, redis = f"celery/celery-pgqueue/{option}{suffix}", f"celery/celery/{option}{suffix}"
+            samples = (results.samples[queue], results.samples[redis], results.ratios(queue, redis))
+            rows.append((backend, f"`{option}`", *map(format_range, samples)))
+    return render_table(
+        ("Result backend", "Celery task", "Jobs/s on this queue", "Jobs/s on Redis", "Ratio"), rows
+    )
 
 
 def render_overhead(results: Results) -> str:
@@ -130,7 +166,25 @@ def render_overhead(results: Results) -> str:
         )
         for title, name, baseline_title, baseline in OVERHEAD_ROWS
     ]
-    return render_table(("Workload", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
+    return render_table(("ORM job", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
+
+
+def render_costs(results: Results) -> str:
+    complete = median(results.ratios("overhead/complete", "overhead/atomic"))
+    at_most_once = median(results.ratios("overhead/at most once", "overhead/insert"))
+    lines = [
+        f"- With `--concurrency 1`, the ORM job in `complete()` ran at {complete:.2f} of the rate of the same write in "
+        f"`atomic()`. With `max_attempts=1`, it ran at {at_most_once:.2f} of its usual rate. "
+        "A network adds to both costs."
+    ]
+    if "memory/celery/pss" in results.samples:
+        sizes = {name: format_median(results, f"memory/{name}/pss") for name in WORKERS}
+        lines.append(
+            f"- In a large Celery project, a new worker with `--concurrency 4` used {sizes['preload']} with "
+            f"`--preload`, the default for Celery projects on Linux, and {sizes['no-preload']} without it. "
+            f"Celery's worker used {sizes['celery']}."
+        )
+    return "\n".join(lines)
 
 
 def render_memory(results: Results) -> str:
@@ -164,10 +218,12 @@ def render_server(results: Results) -> str:
 SECTIONS = {
     "rounds": render_rounds,
     "summary": render_summary,
+    "workloads": render_workloads,
     "comparison": render_comparison,
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
+    "costs": render_costs,
     "memory": render_memory,
     "rate-limits": render_rate_limits,
     "server": render_server,
