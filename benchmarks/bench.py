@@ -34,7 +34,7 @@ PUBLISHED_SETTINGS = (
 class WorkloadSizes:
     """How much work each benchmark does."""
 
-    rounds: int = 5
+    rounds: int = 7
     warm_up_seconds: float = 1.0
     sample_seconds: float = 2.0  # Not counting the warm-up.
     backlog_scale: float = 1.0

@@ -28,6 +28,7 @@ CHART = ROOT / "docs" / "images" / "benchmarks.svg"
 # A page marks where each of the SECTIONS belongs.
 SECTION_PATTERN = re.compile(r"(<!-- benchmark: ([\w-]+) -->).*?(<!-- end benchmark -->)", re.DOTALL)
 MIN_SAMPLES_FOR_QUARTILES = 5
+DELAYED_BURST_MS = 500
 LABELS = ("defaults", "tuned")
 WORKLOAD_TITLES = {
     "burst": "Burst: wait of the last job",
@@ -108,7 +109,8 @@ def render_workloads(results: Results) -> str:
             samples, unit = results.samples[name], results.units[name]
             result = f"{format_range(samples)} {unit}"
             if workload == "burst":
-                result += f", slowest of {len(samples)}: {format_number(max(samples))} {unit}"
+                delayed = sum(each > DELAYED_BURST_MS for each in samples)
+                result += f"; over {DELAYED_BURST_MS} ms in {delayed} of {len(samples)} bursts"
             count = BURST_WORKERS if workload == "burst" else 1
             rows.append((title, LIBRARIES[library].title, Tuning(count, options).describe(), result))
             title = ""

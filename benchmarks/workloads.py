@@ -6,7 +6,7 @@ Within a workload, all libraries have the same number of slots, and persistent c
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from statistics import mean, median
@@ -43,6 +43,7 @@ CASES = {
     "burst": {
         "pgqueue": Case("pgqueue", ""),
         "celery": Case("celery", "--concurrency 4"),
+        "celery-no-prefetch": Case("celery", "--concurrency 4 --disable-prefetch"),
         # Without a limit, PgQueuer would claim jobs for which it has no thread.
         "pgqueuer": Case("pgqueuer", "--threads 4 --batch-size 2 --max-concurrent-tasks 4"),
     },
@@ -76,20 +77,25 @@ def measure_workloads(bench: BenchmarkRun) -> None:
         for workload, jobs in (("async", ASYNC_JOBS), ("mixed", MIXED_JOBS))
         for name, case in CASES[workload].items()
     }
+    # Two cases of one library would share a database and a Redis queue, so they cannot run at the same time.
+    groups = {"libraries": ("pgqueue", "celery", "pgqueuer"), "variants": ("celery-no-prefetch",)}
+    bursts = {
+        f"workloads/burst/{key}": partial(measure_bursts, bench, names) for key, names in groups.items()
+    }
     with run_redis() as bench.results.facts["Redis"]:
-        bench.run_rounds({"workloads/burst": partial(measure_bursts, bench, CASES["burst"].values())}, 1)
+        bench.run_rounds(bursts, 1)
         bench.sample_rounds(neighbors, "ms")
         bench.sample_rounds(busy_shares, "%")
 
 
-def measure_bursts(bench: BenchmarkRun, cases: Iterable[Case]) -> None:
+def measure_bursts(bench: BenchmarkRun, names: Sequence[str]) -> None:
     """Record how long the last job of a burst waits, after the workers have run short jobs and become idle.
 
     The libraries' workers run at the same time, and the libraries take turns. The others' jobs only sleep then.
     """
     with ExitStack() as stack:
         projects, workers = [], []
-        for library, options in cases:
+        for library, options in (CASES["burst"][name] for name in names):
             projects.append(bench.create_project(library, is_tuned=True))
             workers += stack.enter_context(projects[-1].run_workers(options, BURST_WORKERS))
         idle_at = dict.fromkeys(projects, 0.0)
@@ -108,9 +114,9 @@ def measure_bursts(bench: BenchmarkRun, cases: Iterable[Case]) -> None:
         while time.monotonic() < warm_at:
             run_bursts()
         rounds = [run_bursts() for _ in range(bench.sizes.rounds * bench.sizes.bursts_per_round)]
-    for project in projects:
+    for name, project in zip(names, projects, strict=True):
         for milliseconds in rounds:
-            bench.results.add(f"workloads/burst/{project.library}", milliseconds[project], "ms")
+            bench.results.add(f"workloads/burst/{name}", milliseconds[project], "ms")
 
 
 def measure_neighbor(bench: BenchmarkRun, case: Case) -> float:

@@ -66,7 +66,7 @@ def warn_about_connection_limit(using: str, connection_count: int) -> None:
             "This worker can keep %s connections to database %r open and lock out other clients, because "
             "max_connections is %s. Lower --concurrency, connect through a pooler such as PgBouncer, or use "
             "--pool threads and limit the max_size of Django's connection pool. "
-            "Celery tasks need a connection even if they run no query.",
+            "Without that pool, a slot keeps a connection even for Celery tasks that run no query.",
             connection_count,
             using,
             max_connections,

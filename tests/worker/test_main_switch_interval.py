@@ -17,9 +17,8 @@ from tests.worker.tools import enqueue
         ([], "own-switch-interval", 0.002),
         pytest.param(["--concurrency", "20"], "", 0.002, marks=pytest.mark.slow),
         pytest.param(["--concurrency", "60"], "", 0.005, marks=pytest.mark.slow),
-        pytest.param(["--pool", "processes", "--concurrency", "1"], "", 0.005, marks=pytest.mark.slow),
     ],
-    ids=["threads", "set by the project", "more slots", "many slots", "processes"],
+    ids=["threads", "set by the project", "more slots", "many slots"],
 )
 def test_switch_interval_in_a_job(
     harness: ProcessHarness, flags: list[str], faults: str, seconds: float

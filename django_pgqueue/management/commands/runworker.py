@@ -131,8 +131,8 @@ class Command(BasePgQueueCommand):
         ):
             logger.warning(
                 "The pool of DATABASES[%r] allows %s connections, but the concurrency is %s. "
-                "Jobs may have to wait for a connection. This does not apply to tasks that return their "
-                "connection before a slow call (see docs/recipes/slow-api-calls.md).",
+                "Jobs may have to wait for a connection. This does not apply to tasks that run no query, or that "
+                "return their connection before a slow call (see docs/recipes/slow-api-calls.md).",
                 alias,
                 size,
                 settings.concurrency,

@@ -34,7 +34,7 @@ def test_worker_with_many_slots_warns_once_despite_an_outage(
     (message,) = [message for message in caplog.messages if "max_connections" in message]
     assert f"{limit // 2 + 3} connections" in message
     assert f"max_connections is {limit}. Lower --concurrency" in message
-    assert "Celery tasks need a connection even if they run no query" in message
+    assert "keeps a connection even for Celery tasks that run no query" in message
 
 
 def test_worker_that_needs_half_of_the_connections_is_silent(
