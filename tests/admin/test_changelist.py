@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 from django.test import Client
 
+from django_pgqueue.admin.job_list import JobChangeList
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
@@ -133,3 +134,18 @@ def test_invalid_query_string_falls_back_to_changelist(
 ) -> None:
     insert_jobs(60)
     assert superuser_client.get(f"{JOBS}?{query}", follow=True).status_code == 200
+
+
+def test_jobs_that_finish_during_the_count_are_listed_as_they_were_selected(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(51):
+        make_job()
+
+    def count_while_workers_run(changelist: JobChangeList) -> counts.CappedCount:
+        return counts.CappedCount(Job.objects.update(state="done", finished_at="2026-01-01T00:00Z"))
+
+    monkeypatch.setattr(JobChangeList, "count_matching_rows", count_while_workers_run)
+    changelist = superuser_client.get(f"{BASE}job/?state=ready").context["cl"]
+    assert changelist.total.value == 51
+    assert {job.state for job in changelist.result_list} == {"ready"}
