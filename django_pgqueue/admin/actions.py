@@ -41,7 +41,6 @@ from ..operations.jobs import JOB_RUNNING, delete_in_batches, refuse_deletion
 from ..operations.selection import SelectedJob, read_queryset
 from ..operations.transitions import JobOperation, apply_operation_in_batches
 from . import confirmation, display
-from .confirmation import get_confirmed_job_generations
 from .page_state import get_page_state
 
 if TYPE_CHECKING:
@@ -245,6 +244,11 @@ def render_job_confirmation(
     jobs = read_selected_jobs(request, ids)
     generations = {job.id: job.generation for job in jobs}
     skipped = job_action.operation.predict_unchanged_jobs(generations, get_queue_database())
+    if job_action.name == CANCEL.name:
+        running = Job.objects.using(get_queue_database()).running()
+        requested = running.filter(pk__in=ids).exclude(cancel_requested_at=None).values_list("pk", flat=True)
+        reason = gettext_noop("cancellation was already requested")
+        skipped |= dict.fromkeys(requested, build_job_unchanged_result(reason))
     jobs = [job for job in jobs if job.id not in skipped]
     ids = [job.id for job in jobs]
     if not ids:
@@ -278,11 +282,6 @@ def _describe_left_out_jobs(skipped: Mapping[int, OperationResult]) -> list[str]
     return notes
 
 
-def build_count_params(count: int) -> dict[str, Any]:
-    """Return the parameters of a lazy plural: `number` chooses the form, and `count` is the text to show."""
-    return {"number": count, "count": format_number(count)}
-
-
 def _confirm_and_perform_job_action(
     job_admin: JobAdmin,
     request: HttpRequest,
@@ -305,7 +304,7 @@ def _confirm_and_perform_job_action(
         job_action,
         ids,
         title=job_action.label,
-        build_question=lambda count: job_action.question % build_count_params(count),
+        build_question=lambda count: job_action.question % {"number": count, "count": format_number(count)},
         action=action,
         back_url=back_url,
         filters=_describe_selection(request) if action else (),
@@ -351,7 +350,7 @@ def get_selected_job_ids(request: HttpRequest, visible: QuerySet[Any]) -> list[i
     chose "Select all", or else the checked rows, even those that no longer match the list's filters.
     """
     if confirmation.CONFIRMED_JOBS_FIELD in request.POST:
-        confirmed = get_confirmed_job_generations(request)
+        confirmed = confirmation.get_confirmed_job_ids(request)
         return sorted(visible.filter(pk__in=confirmed).values_list("pk", flat=True))
     if confirmation.is_select_all_requested(request):
         return sorted(get_job_list(request).all_ids or ())
@@ -375,7 +374,7 @@ def read_selected_jobs(request: HttpRequest, ids: Sequence[int]) -> list[Selecte
     if (generation := parse_row_id(request.POST.get("seen_generation", ""))) is not None:
         return [job._replace(generation=generation) for job in jobs]
     job_list = get_page_state(request).job_list
-    if job_list and job_list.state in FINISHED_STATES:
+    if "was_finished" in request.GET or (job_list and job_list.state in FINISHED_STATES):
         return [job._replace(was_finished=True) for job in jobs]
     return jobs
 

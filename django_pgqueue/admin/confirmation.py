@@ -120,9 +120,9 @@ def is_select_all_requested(request: HttpRequest) -> bool:
     return bool(forms.BooleanField().to_python(request.POST.get("select_across")))  # As Django reads it.
 
 
-def get_confirmed_job_generations(request: HttpRequest) -> dict[int, int]:
-    """Return the generation (claim counter) of each job that the user confirmed, by job ID."""
-    return {job.id: job.generation for job in decode_jobs(request, CONFIRMED_JOBS_FIELD)}
+def get_confirmed_job_ids(request: HttpRequest) -> set[int]:
+    """Return the IDs of the jobs that the user confirmed."""
+    return {job.id for job in decode_jobs(request, CONFIRMED_JOBS_FIELD)}
 
 
 def decode_jobs(request: HttpRequest, field: str) -> list[SelectedJob]:

@@ -179,9 +179,7 @@ class JobSearch:
         return set(failures.filter(**lookup).values_list("job_id", flat=True))
 
 
-def build_list_command(
-    terms: SearchTerms, filters: Mapping[str, str], *, has_matches: bool, using: str
-) -> tuple[str, bool]:
+def build_list_command(terms: SearchTerms, filters: Mapping[str, str], *, using: str) -> tuple[str, bool]:
     """Return the shell command that repeats a `name=value` search without a time limit.
 
     `filters` are the job list's query parameters. Also return whether the command may list more jobs than the page,
@@ -206,8 +204,7 @@ def build_list_command(
             options.append(("--where", f"{PARENT_JOB_HEADER}={parse_row_id(value.strip())}"))
         else:
             is_broader = True
-    if has_matches or is_broader:  # The newest matches could use up the command's default limit.
-        options.append(("--limit", str(MAX_COUNT)))
+    options.append(("--limit", str(MAX_COUNT)))  # The command's default limit could leave out older matches.
     # As a separate argument, a value that starts with a hyphen would be read as an option.
     arguments = [f"{option}{'=' if value[0] == '-' else ' '}{quote(value)}" for option, value in options]
     return format_command(f"pgqueue jobs list {' '.join(arguments)}", using), is_broader

@@ -15,7 +15,7 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast, Concat, Now
 from django.utils.dateparse import parse_datetime
 
-from ..constants import MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
+from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.base import validate_datetime_or_delay
@@ -52,7 +52,7 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
     add(
         "--finished-within",
         metavar="DURATION",
-        help="The maximum time since the job finished, such as 90s, 15m, 2h or 3d.",
+        help="The maximum time since the job finished, such as 2h or 3d. Only for list, retry and delete.",
     )
     add("--unique-key", metavar="KEY", help="The job's unique key.")
     add(
@@ -94,6 +94,10 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
     if (within := options["finished_within"]) is not None:
+        if default_states and set(default_states).isdisjoint(FINISHED_STATES):
+            raise usage_error(
+                f"{options['action']} changes only unfinished jobs, so --finished-within would select none. Remove it."
+            )
         jobs = jobs.filter(finished_at__gte=Now() - parse_duration("--finished-within", within))
     if (key := options["unique_key"]) is not None:
         if not (key and is_valid_postgres_text(key)):

@@ -276,8 +276,8 @@ def delete(jobs: Jobs, /, *, by: str = "", using: str | None = None) -> Operatio
     The related records are a job's failures, events, rejected writes and results saved by `once()`. Jobs that
     wait for a deleted job are cancelled, unless they allow it to fail.
 
-    A job is skipped if it was finished when this function read it, or when its `Job` instance was loaded, and has been
-    retried and is unfinished now.
+    A job is skipped if it was finished when this function read it, or when its `Job` or `TaskResult` was loaded, and
+    has been retried and is unfinished now.
 
     Args:
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.

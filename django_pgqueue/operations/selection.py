@@ -60,8 +60,8 @@ def is_job_queryset(jobs: object) -> TypeGuard[QuerySet[Job, Any]]:
 def read_selection(jobs: object, using: str | None, *, trust_generations: bool = False) -> JobSelection:
     """Read the jobs of a queryset or an iterable. Raise `TypeError` or `ValueError` as the operations describe.
 
-    IDs that match no job are kept, so that the operation can report them as skipped. A `Job` instance that was loaded
-    as finished counts as finished. With `trust_generations`, it also keeps the generation that it was loaded with.
+    IDs that match no job are kept, so that the operation can report them as skipped. A `Job` or `TaskResult` that was
+    loaded as finished counts as finished. With `trust_generations`, a `Job` keeps the generation it was loaded with.
     """
     databases = iter_queue_databases()
     if is_job_queryset(jobs):
@@ -89,6 +89,8 @@ def read_selection(jobs: object, using: str | None, *, trust_generations: bool =
                 selected[job_id] = selected[job_id]._replace(was_finished=True)
             if trust_generations:
                 selected[job_id] = selected[job_id]._replace(generation=job.generation)
+        elif job_id is not None and getattr(job, "is_finished", False):  # A TaskResult.
+            selected[job_id] = selected[job_id]._replace(was_finished=True)
     invalid_ids = dict.fromkeys(
         build_invalid_id_result(job) for job, job_id, _ in references if job_id is None
     )

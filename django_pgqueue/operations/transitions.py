@@ -109,12 +109,8 @@ class JobOperation:
         self, generations: Mapping[int, int], using: str
     ) -> dict[int, OperationResult]:
         """Return the results of the jobs that would not change now, for a confirmation page or a dry run."""
-        results = {job.id: self.predict_refusal(job) for job in self.read_facts(generations, using)}
+        results = {job.id: self.explain_refusal(job) for job in self.read_facts(generations, using)}
         return {job_id: result for job_id, result in results.items() if result is not None}
-
-    def predict_refusal(self, job: JobFacts) -> OperationResult | None:
-        """Return why a confirmation page or a dry run leaves the job out, or `None` if it counts the job."""
-        return self.explain_refusal(job)
 
     def read_facts(self, generations: Mapping[int, int], using: str) -> Iterator[JobFacts]:
         """Yield the facts of the jobs that still exist, in ID order."""
@@ -207,8 +203,6 @@ CANCEL = f"""
 class CancelOperation(JobOperation):
     """Cancels jobs. Stopping a running job can kill it midway, so the operation stops only the chosen `claims`."""
 
-    details_sql = "j.cancel_requested_at IS NOT NULL"
-
     def explain_refusal(self, job: JobFacts) -> OperationResult | None:
         """Also refuse a job that is running under a claim that the operator did not select."""
         claims = self.params["claims"]
@@ -219,13 +213,6 @@ class CancelOperation(JobOperation):
                 gettext_noop("the job has started since it was selected"), job.state
             )
         return super().explain_refusal(job)
-
-    def predict_refusal(self, job: JobFacts) -> OperationResult | None:
-        """Also leave out a job for which the request would only be repeated."""
-        (is_requested,) = job.details
-        if job.state == State.RUNNING and is_requested and not self.params["force"]:
-            return build_job_unchanged_result(gettext_noop("cancellation was already requested"), job.state)
-        return self.explain_refusal(job)
 
 
 def build_cancel_operation(

@@ -1,7 +1,9 @@
 """Tests for admin actions whose rows change after a page has shown them."""
 
+import re
 from collections.abc import Callable
 from datetime import timedelta
+from html import unescape
 from typing import Any
 
 import pytest
@@ -70,6 +72,41 @@ def test_delete_skips_a_job_that_was_retried_before_the_confirmation(
     assert Job.objects.get().state == "ready"
 
 
+@pytest.mark.parametrize("query", ["", "?_changelist_filters=state%3Dfailed"])
+def test_delete_link_skips_a_job_that_was_retried_after_its_page_was_shown(
+    superuser_client: Client, make_job: MakeJob, query: str
+) -> None:
+    job = make_job("failed")
+
+    def get_link() -> str:
+        page = superuser_client.get(f"{JOBS}{job.pk}/change/{query}")
+        return unescape(re.findall(r'href="([^"]+/delete/[^"]*)"', page.text)[0])
+
+    stale_link = get_link()
+    operations.retry(job)
+    assert "retried since it was selected" in superuser_client.get(stale_link, follow=True).text
+    link = get_link()
+    submit(superuser_client, link, superuser_client.get(link))
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("action", "state", "outcome"),
+    [
+        ("cancel", "running", "1 job changed: cancellation requested"),
+        ("retry", "failed", "not changed: the job has been claimed again"),
+        ("retry", "done", "not changed: the job has been claimed again"),
+        ("revoke_lease", "running", "not changed: the job has been claimed again"),
+    ],
+)
+def test_button_of_a_job_that_was_claimed_after_its_page_was_shown(
+    superuser_client: Client, make_job: MakeJob, action: str, state: str, outcome: str
+) -> None:
+    job = make_job(state, generation=2, max_attempts=3)
+    page = superuser_client.post(f"{JOBS}{job.pk}/{action}/", {"seen_generation": "1"}, follow=True)
+    assert outcome in page.text
+
+
 @pytest.mark.parametrize(
     ("action", "state", "change", "reason"),
     [
@@ -94,13 +131,6 @@ def test_cancel_confirmation_leaves_out_requested_cancellations(
     make_job("running"), make_job("running", cancel_requested_at=timezone.now())
     text = get_page_text(select_all(superuser_client, JOBS, "cancel_jobs"))
     assert "Cancel 1 job?" in text and "1 other job is left out: cancellation was already requested." in text
-
-
-def test_counts_have_thousands_separators(superuser_client: Client, insert_jobs: Callable[..., None]) -> None:
-    insert_jobs(1_000)
-    page = select_all(superuser_client, JOBS, "retry_jobs")
-    assert "Retry 1,000 jobs?" in get_page_text(page)
-    assert submit(superuser_client, JOBS, page) == ["Retry: 1,000 jobs changed: ready."]
 
 
 def test_worker_that_starts_before_the_confirmation_is_not_drained(superuser_client: Client) -> None:

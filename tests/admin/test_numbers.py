@@ -10,6 +10,7 @@ from django.core.management import call_command
 from django.utils import timezone
 
 from django_pgqueue.models import Failure, Job, JobStats, Queue
+from tests.admin.helpers import get_form_data
 
 APP = "/admin/django_pgqueue/"
 TASK = "shop.tasks.charge"
@@ -18,9 +19,10 @@ TASK = "shop.tasks.charge"
 @pytest.fixture
 def failed_job(make_job):
     """Create 1,200 failed jobs and the statistics of a busy minute, and return one of the jobs."""
-    job = make_job(task=TASK, state="failed", generation=1, attempts=1500, max_attempts=1500)
+    # Pages show IDs without separators, so no ID may equal a count.
+    job = make_job(id=10_000, task=TASK, state="failed", generation=1, attempts=1500, max_attempts=1500)
     fields = Job.objects.values().get()
-    Job.objects.bulk_create(Job(**fields | {"id": None}) for _ in range(1199))
+    Job.objects.bulk_create(Job(**fields | {"id": pk}) for pk in range(10_001, 11_200))
     Failure.objects.bulk_create(
         Failure(job_id=pk, generation=1, kind="error", task=TASK, exception_class="shop.Declined")
         for pk in Job.objects.values_list("pk", flat=True)
@@ -44,6 +46,14 @@ def test_admin_groups_digits(superuser_client, failed_job, settings, language, s
         words = re.sub(r"<[^>]+>", " ", superuser_client.get(APP + page).text).split()
         assert number.replace(",", separator) in words, page
         assert number.replace(",", "") not in words, page
+
+
+def test_action_groups_digits(superuser_client, failed_job):
+    data = {"action": "retry_jobs", "index": "0", "select_across": "1", "_selected_action": "1"}
+    page = superuser_client.post(f"{APP}job/", data)
+    assert "Retry 1,200 jobs?" in page.text
+    result = superuser_client.post(f"{APP}job/", get_form_data(page), follow=True)
+    assert list(map(str, result.context["messages"])) == ["Retry: 1,200 jobs changed: ready."]
 
 
 def test_confirmation_of_a_failure_group_groups_digits(superuser_client, failed_job):

@@ -74,6 +74,14 @@ def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
     assert (BROADER in page.text) == bool(query)
 
 
+def test_command_lists_all_matches_although_the_search_found_none(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    Job.objects.bulk_create(Job(task="t", payload=payload(a=1)) for _ in range(60))
+    make_job()
+    assert len(run_shown_command(superuser_client.get(JOBS, {"q": "a=1"}))) == 60
+
+
 @pytest.mark.parametrize("query", [{"q": "word"}, {"q": "password=a"}, {"q": "a=1", "state": "done"}])
 def test_no_command_is_shown_for_words_secrets_or_a_complete_search(
     query: dict[str, str], superuser_client: Client, make_job: MakeJob

@@ -80,7 +80,7 @@ def test_progress_is_shown_only_on_a_terminal() -> None:
 
 
 @pytest.mark.parametrize(("action", "outcome"), [("cancel", "cancelled"), ("delete", "deleted")])
-@pytest.mark.parametrize(("fault", "expected"), [("signal", 130), ("error", 1)])
+@pytest.mark.parametrize(("fault", "expected"), [("SIGINT", 130), ("SIGTERM", 143), ("error", 1)])
 def test_action_that_stops_early_counts_the_committed_jobs(
     monkeypatch: pytest.MonkeyPatch, action: str, outcome: str, fault: str, expected: int
 ) -> None:
@@ -91,8 +91,8 @@ def test_action_that_stops_early_counts_the_committed_jobs(
 
     def inject_fault(execute: Any, sql: str, *args: Any) -> Any:
         if "FOR UPDATE" in sql:
-            if fault == "signal":  # The batch has committed, but the command does not know that yet.
-                transaction.on_commit(lambda: signal.raise_signal(signal.SIGINT))
+            if fault != "error":  # The batch has committed, but the command does not know that yet.
+                transaction.on_commit(lambda: signal.raise_signal(signal.Signals[fault]))
             elif commits:
                 raise OperationalError("the server is gone")
             transaction.on_commit(lambda: commits.append(True))
@@ -128,5 +128,21 @@ def test_finished_within_selects_recently_finished_jobs() -> None:
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
 def test_retrying_a_job_in_backoff_suggests_run_now(options: tuple[str, ...]) -> None:
     job_id = new_job(state="scheduled", attempts=1)
-    assert "pgqueue jobs run-now" in run_command("retry", str(job_id), *options)[1]
-    assert "run-now" not in run_command("retry", str(new_job()), *options)[1]
+    for selection in (str(job_id), "--task=nothing"):
+        assert f"pgqueue jobs run-now {job_id}\n" in run_command("retry", selection, *options)[1]
+    for selection in (str(new_job()), "--task=other", "--where=a=1"):
+        assert "run-now" not in run_command("retry", selection, *options)[1]
+
+
+@pytest.mark.parametrize(
+    "action", ["cancel", "move --to-priority 1", "reschedule --run-after 1h", "run-now", "revoke-lease"]
+)
+def test_finished_within_is_refused_by_actions_on_unfinished_jobs(action: str) -> None:
+    assert run_command(*action.split(), "--finished-within", "2h")[0] == 2
+
+
+def test_dry_run_counts_a_repeated_cancellation_as_the_real_run_does() -> None:
+    new_job()
+    operations.cancel(claim_one().job_id)
+    assert run_command("cancel", "--all", "--dry-run")[1].startswith("Would apply cancel to 1 job:")
+    assert run_command("cancel", "--all")[1].startswith("1 job changed")

@@ -6,13 +6,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, connection, models, transaction
 from django.db.models import F, Max
 from django.db.models.signals import post_delete
+from django.test.utils import isolate_apps
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, Schedule
-from testproject.shop.models import Order, Rendering
+from testproject.shop.models import Order
+from testproject.shop.tasks import echo
 from tests.support.tools import before_first_lock, claim_one, new_job, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -61,6 +63,16 @@ def test_deletion_skips_an_instance_that_was_retried_since_it_was_loaded() -> No
     assert operations.delete(job.pk)
 
 
+def test_deletion_skips_a_result_that_was_retried_since_it_was_loaded() -> None:
+    result = echo.enqueue("a")
+    operations.cancel(result)
+    result.refresh()
+    operations.retry(result)
+    assert not operations.delete(result) and not operations.delete([result])
+    result.refresh()
+    assert operations.delete(result)
+
+
 @pytest.mark.parametrize("operation", [operations.retry, operations.cancel, operations.delete])
 def test_queryset_without_primary_key_is_refused(operation: Any) -> None:
     new_jobs(3, state="failed")
@@ -98,13 +110,39 @@ def test_invalid_id_is_named(operation: Any) -> None:
     assert operation(["abc", "def", "abc"]).message.count("1 skipped: the ID") == 2
 
 
-def test_jobs_can_be_deleted_in_the_middle_of_a_cascade() -> None:
-    order = Order.objects.create(number="1", amount=1)
-    Rendering.objects.create(order=order, job_id=new_job(), generation=1)
-    with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("DELETE FROM shop_order")  # A cascade can delete the parent first.
-        assert operations.delete(Job.objects.all()).outcomes == {"deleted": 1}
-        Rendering.objects.all().delete()
+@isolate_apps("testproject.shop")
+def test_customers_jobs_can_be_deleted_in_the_middle_of_a_cascade() -> None:
+    class Customer(models.Model):  # noqa: DJ008
+        class Meta:
+            app_label = "shop"
+
+    class Site(models.Model):  # noqa: DJ008
+        customer = models.ForeignKey(Customer, models.CASCADE, null=True)  # Deleted after its customer.
+
+        class Meta:
+            app_label = "shop"
+
+    def delete_jobs(instance: Any, **kwargs: Any) -> None:
+        if isinstance(instance, Customer):
+            assert Site._default_manager.exists()
+            jobs = Job.objects.filter(headers__contains={"tenant": instance.pk})
+            operations.cancel(jobs)
+            assert operations.delete(jobs).message == "1 job changed (1 deleted)"
+
+    with transaction.atomic():
+        with connection.schema_editor() as editor:
+            editor.create_model(Customer)
+            editor.create_model(Site)
+        customer = Customer._default_manager.create(pk=42)
+        Site._default_manager.create(customer=customer)
+        _own, other = new_job(headers={"tenant": 42}), new_job(headers={"tenant": 43})
+        post_delete.connect(delete_jobs)  # For sites too, which Django would otherwise delete first.
+        try:
+            customer.delete()
+        finally:
+            post_delete.disconnect(delete_jobs)
+        assert Job.objects.get().pk == other
+        transaction.set_rollback(True)
 
 
 def test_other_integrity_error_is_not_blamed_on_a_foreign_key() -> None:

@@ -6,7 +6,7 @@ import json
 import signal
 import threading
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
 from django.db.models import TextField
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast
 from django.utils import translation
 from django.utils.text import capfirst
@@ -38,7 +39,7 @@ from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
 from ...monitoring.history import AttemptRecord, HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...operations import transitions
 from ...operations.base import JOB_NOT_FOUND, OperationResult, summarize_operation_results
-from ...operations.jobs import JOB_RUNNING, delete_in_batches
+from ...operations.jobs import delete_in_batches, refuse_deletion
 from ...operations.selection import JobSelection, read_queryset
 from ...redaction import REDACTED, redact_secrets
 from .. import filters
@@ -151,7 +152,6 @@ BULK_ACTIONS = {
         ("--state failed --older-than 3d", "--where tenant=42 --dry-run"),
     ),
 }
-INTERRUPTED_EXIT_CODE = 128 + signal.SIGINT
 
 
 class Command(BasePgQueueCommand):
@@ -162,7 +162,7 @@ class Command(BasePgQueueCommand):
     exit_codes = {
         **BasePgQueueCommand.exit_codes,
         1: "A job was not found or not changed, or a database error occurred.",
-        INTERRUPTED_EXIT_CODE: "An action that changes jobs was interrupted.",
+        130: "SIGINT interrupted an action that changes jobs (143 for SIGTERM).",
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -226,16 +226,19 @@ class Command(BasePgQueueCommand):
             if options["action"] == "list":
                 limit = filters.parse_limit_option(options, DEFAULT_LIST_LIMIT)
                 jobs = self._select_jobs(options, (), using, limit=limit).order_by("-pk")[:limit]
-                self._print_json(jobs, options) if options["json"] else self._print_table(
-                    jobs, options["payload"]
-                )
+                if options["json"]:
+                    rows = _fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])
+                    self.stdout.write(format_json(rows))
+                else:
+                    self._print_table(jobs, options["payload"])
             elif options["action"] == "explain":
                 self._print_job_history(using, options)
             else:
                 try:
                     self._apply_action_to_jobs(BULK_ACTIONS[options["action"]], using, options)
-                except KeyboardInterrupt:
-                    raise CommandError("Interrupted.", returncode=INTERRUPTED_EXIT_CODE) from None
+                except KeyboardInterrupt as error:
+                    number = error.args[0] if error.args else signal.SIGINT
+                    raise CommandError("Interrupted.", returncode=128 + number) from None
 
     def _select_jobs(
         self, options: dict[str, Any], default_states: tuple[State, ...], using: str, *, limit: int | None
@@ -289,7 +292,7 @@ class Command(BasePgQueueCommand):
         with self._report_changes_after_error(results):
             selection, missing, succeeded = self._read_selection(action, using, options, limit)
             if options["dry_run"]:
-                self._print_dry_run(options["action"], operation, selection)
+                self._print_dry_run(options, operation, selection)
                 return
             by = str(options["by"] or get_system_user())
             batches = (
@@ -307,7 +310,8 @@ class Command(BasePgQueueCommand):
         if missing:
             self.stdout.write(f"Skipped {format_count(missing, 'ID')}: not found, or excluded by a filter.")
         skipped = [result for result in results if not result.changed]
-        self._suggest_run_now(options["action"], skipped, using)
+        if skipped or not selection:
+            self._suggest_run_now(options, using)
         if (
             options["action"] == "cancel"
             and not options["ids"]
@@ -353,13 +357,13 @@ class Command(BasePgQueueCommand):
                 self.stderr.write(f"\r{results.total():,} of {total:,}", style_func=str, ending=ending)
                 self.stderr.flush()
 
-        with _postpone_interrupt() as is_interrupted, closing(batches):
+        with _postpone_interrupt() as signals, closing(batches):
             try:
                 show_progress()
                 for batch in batches:
                     results.update(batch.values())
-                    if is_interrupted.is_set():
-                        raise KeyboardInterrupt
+                    if signals:
+                        raise KeyboardInterrupt(*signals)
                     show_progress()
             finally:
                 show_progress(ending="\n")
@@ -375,28 +379,36 @@ class Command(BasePgQueueCommand):
             self.stderr.write(escape_unprintable(f"Stopped early: {summary}"))
             raise
 
-    def _suggest_run_now(self, action: str, skipped: Iterable[OperationResult], using: str) -> None:
-        if action == "retry" and any(result.state == State.SCHEDULED for result in skipped):
-            command = format_command("pgqueue jobs run-now ID", using)
+    def _suggest_run_now(self, options: dict[str, Any], using: str) -> None:
+        if options["action"] != "retry":
+            return
+        jobs = filters.select_jobs(options, (), using=using).filter(state=State.SCHEDULED)
+        if options["where"]:
+            jobs, _ = filters.apply_where_options(jobs, options["where"], limit=2, newest_first=False)
+        if ids := list(jobs.values_list("pk", flat=True)[:2]):
+            command = format_command(f"pgqueue jobs run-now {ids[0] if len(ids) == 1 else 'ID'}", using)
             self.stdout.write(f"To skip the backoff or delay of a scheduled job, use {command}")
 
     def _print_dry_run(
-        self, action: str, operation: transitions.JobOperation | None, selection: JobSelection
+        self, options: dict[str, Any], operation: transitions.JobOperation | None, selection: JobSelection
     ) -> None:
         ids, using = [job.id for job in selection], selection.using
         if operation is None:
-            running_ids = set(Job.objects.using(using).running().values_list("pk", flat=True))
-            skipped = dict.fromkeys(running_ids.intersection(ids), JOB_RUNNING)
+            jobs = Job.objects.using(using).filter(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [ids]))
+            states = dict(jobs.values_list("pk", "state"))
+            results = {job.id: refuse_deletion(job, states[job.id]) for job in selection if job.id in states}
+            skipped = {job_id: result for job_id, result in results.items() if result is not None}
         else:
             skipped = operation.predict_unchanged_jobs({job.id: job.generation for job in selection}, using)
         ids = [job_id for job_id in ids if job_id not in skipped]
-        self.stdout.write(f"Would apply {action} to {format_count(len(ids), 'job')}:")
+        self.stdout.write(f"Would apply {options['action']} to {format_count(len(ids), 'job')}:")
         self._print_table(
             Job.objects.using(using).filter(pk__in=ids[:DEFAULT_LIST_LIMIT]).order_by("pk"), payload=False
         )
         for reason, count in summarize_operation_results(skipped.values()).skipped.items():
             self.stdout.write(escape_unprintable(f"Would skip {format_count(count, 'job')}: {reason}"))
-        self._suggest_run_now(action, skipped.values(), using)
+        if skipped or not selection:
+            self._suggest_run_now(options, using)
 
     def _print_table(self, jobs: JobQuerySet, payload: bool) -> None:
         header = ("ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK")
@@ -425,22 +437,19 @@ class Command(BasePgQueueCommand):
             for value in values:
                 self.stdout.write(f"  {json.dumps(value)}")
 
-    def _print_json(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        self.stdout.write(format_json(_fetch_job_values(jobs, JSON_COLUMNS, payload=options["payload"])))
-
 
 @contextmanager
-def _postpone_interrupt() -> Iterator[threading.Event]:
-    """Turn the first SIGINT or SIGTERM into an event. A second signal raises KeyboardInterrupt at once.
+def _postpone_interrupt() -> Iterator[list[int]]:
+    """Record the first SIGINT or SIGTERM in a list. A second signal raises KeyboardInterrupt at once.
 
     An exception in the middle of a commit would leave it unknown whether the batch has changed its jobs.
     """
-    is_interrupted = threading.Event()
+    signals: list[int] = []
 
     def handle_signal(number: int, frame: object) -> None:
-        if is_interrupted.is_set():
-            raise KeyboardInterrupt
-        is_interrupted.set()
+        if signals:
+            raise KeyboardInterrupt(number)
+        signals.append(number)
 
     defaults: dict[int, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
     with ExitStack() as stack:
@@ -448,7 +457,7 @@ def _postpone_interrupt() -> Iterator[threading.Event]:
             # A program that uses call_command() keeps its own handlers.
             if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == default:
                 stack.callback(signal.signal, number, signal.signal(number, handle_signal))
-        yield is_interrupted
+        yield signals
 
 
 def _fetch_job_values(jobs: JobQuerySet, columns: tuple[str, ...], *, payload: bool) -> list[dict[str, Any]]:
