@@ -36,7 +36,6 @@ URL_CREDENTIALS_RE = re.compile(r'(?<=://)(?:[^\s/:@]*:[^\s/]+|[^\s/?#"<>]+)@')
 URL_PARAMETER_RE = re.compile(
     r"(?:[?&#;]|%3F|%2[36])((?:[^\s?&#;=%]|%(?!3[DF]|2[36])){1,200}+)(?:=|%3D)", re.IGNORECASE
 )
-REDACTED_PARAMETER_RE = re.compile(URL_PARAMETER_RE.pattern + re.escape(REDACTED), re.IGNORECASE)
 URL_VALUE_RE = re.compile(r'[^\s&#"<>]+')
 # These names are secrets only in a URL: signatures, and OAuth's authorization code.
 SECRET_URL_PARAMETERS = frozenset({"sig", "hmac", "code"})
@@ -72,9 +71,7 @@ def _redact_dict(value: dict[str, Any]) -> dict[str, Any]:
         while redacted_name != name and (key in result or key in value):
             number = last_numbers[redacted_name] = last_numbers.get(redacted_name, 1) + 1
             key = f"{redacted_name} ({number})"
-        # The redacted parts of a URL, such as `?token=`, say nothing about the value.
-        is_hidden = is_secret(name) and is_secret(REDACTED_PARAMETER_RE.sub("", redacted_name))
-        result[key] = REDACTED if is_hidden and item not in (None, "") else redact_secrets(item)
+        result[key] = REDACTED if item not in (None, "") and is_secret(name) else redact_secrets(item)
     return result
 
 

@@ -87,16 +87,6 @@ def test_url_keys_are_redacted_without_losing_an_entry() -> None:
     assert redact_secrets(redacted) == redacted
 
 
-@pytest.mark.parametrize(
-    "url", ["https://a/{}?token=abc", "https://token:x@a/{}", "/{}?to=b%3Fapi_key%3Dabc&c=1"]
-)
-def test_secret_in_url_key_does_not_hide_the_value(url: str) -> None:
-    value = {"status": 500, "password": "x"}
-    redacted = redact_secrets({url.format("hook"): value, url.format("password"): value})
-    assert list(redacted.values()) == [{"status": 500, "password": REDACTED}, REDACTED]
-    assert redact_secrets(redacted) == redacted
-
-
 @pytest.mark.django_db
 def test_secret_in_url_key_is_neither_shown_nor_matched(superuser_client: Client) -> None:
     hooks = {"https://a/?sig=hunter2": "first", "https://a/?sig=hunter3": "second"}
