@@ -33,7 +33,7 @@ assert bench.measure_throughput("celery-pgqueue", DEFAULTS, jobs=2000) > 0
 assert bench.measure_throughput("celery-pgqueue", LIBRARIES["celery-pgqueue"].tuned, jobs=2000, is_tuned=True) > 0
 
 cases = {name: cases["pgqueue"] for name, cases in workloads.CASES.items()}
-workloads.measure_bursts(bench, [cases["burst"]])
+workloads.measure_bursts(bench, ["pgqueue"])
 assert bench.results.median("workloads/burst/pgqueue") > 0
 assert workloads.measure_neighbor(bench, cases["neighbor"]) > 0
 assert 0 < workloads.measure_busy_share(bench, workloads.ASYNC_JOBS, cases["async"]) <= 100
