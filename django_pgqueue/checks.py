@@ -43,6 +43,7 @@ from .db.connections import get_server_encoding, is_direct_connection
 from .db.readiness import find_database_problem
 from .db.routing import QueueRouter, get_backend_databases, iter_queue_databases
 from .db.sessions import find_undersized_pools
+from .db.sql import fetch_all
 
 APP = "django_pgqueue"
 
@@ -649,7 +650,5 @@ SERVER_CONFIG_SQL = """
 def _fetch_server_config(using: str) -> DatabaseServerConfig:
     names = [*_TIMEOUTS, *_DURABILITY, *_AUTOVACUUM, *_ROLE_TIMEOUTS, *_ROLE_TCP_TIMEOUTS, _ISOLATION]
     tables = [model._meta.db_table for model in apps.get_app_config(APP).get_models()]
-    with connections[using].cursor() as cursor:
-        cursor.execute(SERVER_CONFIG_SQL, {"names": names, "tables": tables})
-        settings, *rest = cursor.fetchone()
+    [(settings, *rest)] = fetch_all(SERVER_CONFIG_SQL, {"names": names, "tables": tables}, using)
     return DatabaseServerConfig(json.loads(settings), *rest)

@@ -9,7 +9,6 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
-from django.db import connections
 from django.db.models import Case, Q, QuerySet, When
 from django.db.models.functions import Now
 from django.http import HttpRequest
@@ -18,6 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
+from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models import Worker
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
@@ -223,9 +223,8 @@ class QueueFilter(RecentValuesFilter):
         )
 
     def _get_ready_queue_names(self) -> set[str]:
-        with connections[get_queue_database()].cursor() as cursor:
-            cursor.execute(f"{READY_QUEUES} LIMIT %s", [MAX_CHOICES])
-            return {name for (name,) in cursor.fetchall()}
+        rows = fetch_all(f"{READY_QUEUES} LIMIT %s", [MAX_CHOICES], get_queue_database())
+        return {name for (name,) in rows}
 
 
 class LimitKeyFilter(ChoiceFilter):

@@ -13,7 +13,6 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from django.contrib import admin
-from django.db import connections
 from django.db.models import F, TextField
 from django.db.models.functions import Cast, Length
 from django.utils.html import format_html
@@ -22,7 +21,7 @@ from django.utils.translation import gettext_lazy, pgettext
 
 from ..constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ..db.routing import get_queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY
+from ..db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from ..formatting import format_duration, format_number
 from ..models import Job
 from ..models.payloads import HideSensitiveArguments
@@ -296,9 +295,8 @@ UNIQUE_KEY_HOLDERS_SQL = f"""
 
 def find_jobs_by_unique_key(key: str) -> list[int]:
     """Return the IDs of the unfinished jobs that reserve this deduplication key, newest first."""
-    with connections[get_queue_database()].cursor() as cursor:
-        cursor.execute(UNIQUE_KEY_HOLDERS_SQL, {"key": key, "limit": MAX_UNIQUE_KEY_MATCHES})
-        return [job_id for (job_id,) in cursor.fetchall()]
+    params = {"key": key, "limit": MAX_UNIQUE_KEY_MATCHES}
+    return [job_id for (job_id,) in fetch_all(UNIQUE_KEY_HOLDERS_SQL, params, get_queue_database())]
 
 
 TimeSpan: TypeAlias = tuple[datetime, datetime]

@@ -22,7 +22,7 @@ from .driver import StaleStatementRetryCursor
 from .hosts import prefer_last_primary
 from .session_state import get_session
 from .sessions import STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
-from .sql import OWN_STATEMENT
+from .sql import OWN_STATEMENT, fetch_all
 
 
 def use_dedicated_connection(
@@ -70,9 +70,7 @@ def is_direct_connection(alias: str) -> bool:
 
 def is_read_only_connection(alias: str) -> bool:
     """Return whether the server rejects writes on this connection, as a standby does."""
-    with connections[alias].cursor() as cursor:
-        cursor.execute("SHOW transaction_read_only")
-        return bool(cursor.fetchone() == ("on",))
+    return fetch_all("SHOW transaction_read_only", None, alias) == [("on",)]
 
 
 def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
@@ -84,13 +82,12 @@ def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
     """
     use_dedicated_connection(alias, name="pgqueue activity check")
     try:
-        with connections[alias].cursor() as cursor:
-            cursor.execute(
-                "SELECT EXISTS (SELECT FROM pg_stat_activity"
-                " WHERE state = 'active' AND (pid = ANY (%s) OR application_name = ANY (%s)))",
-                [pids, names],
-            )
-            return bool(cursor.fetchone()[0])
+        sql = (
+            "SELECT EXISTS (SELECT FROM pg_stat_activity"
+            " WHERE state = 'active' AND (pid = ANY (%s) OR application_name = ANY (%s)))"
+        )
+        [(is_active,)] = fetch_all(sql, [pids, names], alias)
+        return bool(is_active)
     finally:
         close_all_connections()
 

@@ -17,7 +17,7 @@ of the same job and generation.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from django.db import connections
@@ -27,7 +27,7 @@ from django.db import connections
 OWN_STATEMENT = "/* django_pgqueue */"
 
 
-def fetch_all(sql: str, params: Mapping[str, Any] | None, using: str) -> list[Any]:
+def fetch_all(sql: str, params: Mapping[str, Any] | Sequence[Any] | None, using: str) -> list[Any]:
     """Execute a statement on the database `using` and return its rows."""
     with connections[using].cursor() as cursor:
         cursor.execute(sql, params)

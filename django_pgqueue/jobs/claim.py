@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import transaction
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_WORKER_IDS
 from ..db.routing import get_queue_database
-from ..db.sql import CLAIM_TIME
+from ..db.sql import CLAIM_TIME, fetch_all
 from ..models import Job
 from .lease import (
     QUEUE_START,
@@ -255,10 +255,7 @@ def fetch_leases(
     statement: str, params: Mapping[str, Any], worker: str, duration: timedelta, using: str
 ) -> list[Lease]:
     """Run a statement that returns LEASE_COLUMNS and the seconds that each job has waited."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(statement, params)
-        rows = cursor.fetchall()
-    return leases_from_rows(rows, worker, duration)
+    return leases_from_rows(fetch_all(statement, params, using), worker, duration)
 
 
 # A loose index scan: one probe of pgqueue_job_ready per queue, instead of DISTINCT over every ready row.
@@ -276,9 +273,7 @@ READY_QUEUES = """
 
 def get_queues_with_ready_jobs(*, using: str) -> list[str]:
     """Return the names of the queues that have ready jobs; the cost is per queue, not per job."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(READY_QUEUES)
-        return [row[0] for row in cursor.fetchall()]
+    return [name for (name,) in fetch_all(READY_QUEUES, None, using)]
 
 
 # Selects the running jobs that this worker claimed last. Runs only after a failed claim. No lock is needed,

@@ -104,13 +104,11 @@ def enqueue(request: EnqueueRequest, *, notify: bool = True, using: str | None =
     params = {name: value for name, value in request._asdict().items() if value is not None}
     statement = _build_insert_sql(tuple(params))
     for retries in range(MAX_INSERT_TRIES):
-        with connections[using].cursor() as cursor:
-            cursor.execute(statement, params)
-            row = cursor.fetchone()
-        if row is not None:
+        if rows := fetch_all(statement, params, using):
+            [(job_id, state, enqueued_at)] = rows
             if notify:
-                notify_workers_after_commit(row[1], using=using, queue=request.queue, key=request.limit_key)
-            return EnqueuedJob(job_id=row[0], state=row[1], enqueued_at=row[2])
+                notify_workers_after_commit(state, using=using, queue=request.queue, key=request.limit_key)
+            return EnqueuedJob(job_id=job_id, state=state, enqueued_at=enqueued_at)
         holders = find_or_replace_duplicates(
             [request], accept_locked=retries >= MAX_EXTEND_RETRIES, notify=notify, using=using
         )

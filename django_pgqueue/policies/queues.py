@@ -15,7 +15,7 @@ from datetime import timedelta
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from django.db import connections, transaction
+from django.db import transaction
 
 from ..constants import ALL_QUEUES, LEASE
 from ..db.sql import fetch_all
@@ -181,9 +181,7 @@ LOCK_LIMITED_QUEUES = """
 
 def lock_limited_queues(names: Sequence[str], *, using: str) -> dict[str, int]:
     """Lock these queues in the caller's transaction and return their concurrency limits. Skip locked rows."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(LOCK_LIMITED_QUEUES, {"names": list(names)})
-        return dict(cursor.fetchall())
+    return dict(fetch_all(LOCK_LIMITED_QUEUES, {"names": list(names)}, using))
 
 
 # Must be a separate statement after the lock, so that under READ COMMITTED it sees the previous holder's
@@ -198,9 +196,8 @@ COUNT_RUNNING = """
 
 def get_queue_capacity(name: str, concurrency: int, *, using: str) -> int:
     """Return how many more jobs may run in a queue. The caller must hold the queue's row lock."""
-    with connections[using].cursor() as cursor:
-        cursor.execute(COUNT_RUNNING, {"name": name, "most": concurrency})
-        return concurrency - int(cursor.fetchone()[0])
+    [(running,)] = fetch_all(COUNT_RUNNING, {"name": name, "most": concurrency}, using)
+    return concurrency - int(running)
 
 
 def get_queues_at_concurrency_limit(names: Collection[str], *, using: str) -> set[str]:

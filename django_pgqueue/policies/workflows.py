@@ -287,18 +287,16 @@ def unblock_dependents(
     recheck_ids: list[int] = []
     is_scheduled = False
     child_ids = set(children)
-    with connections[using].cursor() as cursor:
-        cursor.execute(
-            UNBLOCK_DEPENDENTS, {"ids": list(finished), "children": list(child_ids), "limit": limit}
-        )
-        for child, was_checked, is_waiting, state, queue, priority, key in cursor.fetchall():
-            if not was_checked or (is_waiting and child not in child_ids):
-                recheck_ids.append(child)
-            elif state == State.READY:
-                ready.append((queue, (priority, child)))
-            elif state == State.BLOCKED:
-                keys[key] = None
-            is_scheduled = is_scheduled or state == State.SCHEDULED
+    params = {"ids": list(finished), "children": list(child_ids), "limit": limit}
+    rows = fetch_all(UNBLOCK_DEPENDENTS, params, using)
+    for child, was_checked, is_waiting, state, queue, priority, key in rows:
+        if not was_checked or (is_waiting and child not in child_ids):
+            recheck_ids.append(child)
+        elif state == State.READY:
+            ready.append((queue, (priority, child)))
+        elif state == State.BLOCKED:
+            keys[key] = None
+        is_scheduled = is_scheduled or state == State.SCHEDULED
     return DependentUnblockResult(ready, list(keys), recheck_ids, is_scheduled)
 
 
@@ -397,9 +395,8 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[JobEndedBy
     ids = list(finished)
     cancelled: list[JobEndedByQueue] = []
     while True:
-        with transaction.atomic(using=using, savepoint=False), connections[using].cursor() as cursor:
-            cursor.execute(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE})
-            rows = cursor.fetchall()
+        with transaction.atomic(using=using, savepoint=False):
+            rows = fetch_all(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE}, using)
             enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=using)
         batch = [JobEndedByQueue.from_unstarted_job_row(row[:-1]) for row in rows]
         cancelled += batch

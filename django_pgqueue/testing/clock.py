@@ -19,7 +19,7 @@ from django.utils import timezone
 from ..conf import backend_aliases, get_backend_queues
 from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
-from ..db.sql import OWN_STATEMENT
+from ..db.sql import OWN_STATEMENT, fetch_all
 from ..maintenance.expire import cancel_expired_jobs
 from ..maintenance.promote import promote_due_jobs
 from ..models import Job, LimitState, Prerequisite, Queue
@@ -239,9 +239,9 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
     """
     if isinstance(at, datetime):
         aware = at if timezone.is_aware(at) else timezone.make_aware(at)
-        with connections[using].cursor() as cursor:
-            cursor.execute(f"SELECT %s::timestamptz - statement_timestamp() {OWN_STATEMENT}", [aware])
-            remaining: timedelta = cursor.fetchone()[0]
+        sql = f"SELECT %s::timestamptz - statement_timestamp() {OWN_STATEMENT}"
+        remaining: timedelta
+        [(remaining,)] = fetch_all(sql, [aware], using)
         return max(remaining, NOW)
     if at is not None and not isinstance(at, timedelta):
         raise TypeError(f"at must be a timedelta from now or a datetime, got {at!r}.")

@@ -11,10 +11,11 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 
 from ...db.connections import atomic_with_short_lock_timeout
 from ...db.errors import StepErrorHandler, is_lock_timeout, is_transient_error
+from ...db.sql import fetch_all
 from ...jobs.lease import Lease, LeaseKey, build_lease_exclusion_params
 from ...jobs.outcomes import JobEndedByQueue
 from ...jobs.reclaim import (
@@ -187,9 +188,8 @@ class ExpiredLeaseReclaimer:
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
-        with atomic_with_short_lock_timeout(using), connections[using].cursor() as cursor:
-            cursor.execute(sql, [list(keys_by_id)])
-            rows = cursor.fetchall()
+        with atomic_with_short_lock_timeout(using):
+            rows = fetch_all(sql, [list(keys_by_id)], using)
         for job_id, is_exhausted, needs_isolation, is_last_attempt in rows:
             if is_exhausted:
                 self._exhausted_ids.append(job_id)
