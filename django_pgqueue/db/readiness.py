@@ -151,7 +151,7 @@ def _get_applied_migrations(using: str) -> set[str]:
     if not uses_bundled_migrations():
         return set()
     try:
-        return {row[0] for row in fetch_all(APPLIED_MIGRATIONS, None, using)}
+        return {name for (name,) in fetch_all(APPLIED_MIGRATIONS, None, using)}
     except DatabaseError as error:
         if is_transient_error(error):
             raise

@@ -321,9 +321,9 @@ def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, tim
             extra=log_extra("stale_connection"),
         )
         return
-    if row is not None and row[0] == "waits":
+    if row == ("waits",):
         raise psycopg.OperationalError("the last commit is still waiting for a synchronous standby")
-    if row is not None and row[0] == "stays":
+    if row == ("stays",):
         logger.warning(
             "A database connection was lost, and its PostgreSQL server process (PID %s) did not terminate. "
             "The process may still hold row locks.",

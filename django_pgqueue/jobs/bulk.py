@@ -83,7 +83,7 @@ def enqueue_many(
                     cursor.execute(SELECT_BULK_DEFAULTS, params)
                     state, run_after, sequence = cursor.fetchone()
                 cursor.execute(ALLOCATE_JOB_IDS, {"sequence": sequence, "count": len(batch)})
-                batch_ids = sorted(row[0] for row in cursor.fetchall())
+                batch_ids = sorted(pk for (pk,) in cursor.fetchall())
                 with connection.wrap_database_errors, cursor.copy(statement) as copy:
                     copy.write(_format_rows_for_sql_copy(request, batch_ids, batch, state, run_after))
             ids.extend(batch_ids)
@@ -208,7 +208,7 @@ def _prepare_bulk_insert(
         for start in range(0, len(ordered), MAX_BATCH_JOBS):
             count = min(MAX_BATCH_JOBS, len(ordered) - start)
             cursor.execute(ALLOCATE_JOB_IDS, {"sequence": sequence, "count": count})
-            result.ids[start : start + count] = array("q", sorted(row[0] for row in cursor.fetchall()))
+            result.ids[start : start + count] = array("q", sorted(pk for (pk,) in cursor.fetchall()))
     return str(run_after)
 
 

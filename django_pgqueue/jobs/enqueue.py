@@ -362,7 +362,7 @@ def _extend_expiry(requests: Mapping[int, EnqueueRequest], *, accept_locked: boo
     locked_ids = [job_id for job_id, was_missed in rows if was_missed and not accept_locked]
     if locked_ids:
         fetch_all(WAIT_FOR_EXPIRY, {"ids": locked_ids}, using)
-    return {row[0] for row in rows}.difference(locked_ids)
+    return {job_id for job_id, _ in rows}.difference(locked_ids)
 
 
 def _recheck_duplicates(requests: Mapping[int, EnqueueRequest], *, notify: bool, using: str) -> None:

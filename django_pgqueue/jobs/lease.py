@@ -179,9 +179,9 @@ def build_lease_sql_params(leases: Sequence[Lease]) -> dict[str, Any]:
 def build_lease_exclusion_params(keys: Collection[LeaseKey]) -> dict[str, Any]:
     """Return the SQL array parameters that exclude these leases from a scan for expired leases."""
     return {
-        "held_ids": _format_bigint_array([key[0] for key in keys]),
-        "held_generations": _format_bigint_array([key[1] for key in keys]),
-        "held_claims": _format_bigint_array([key[2] for key in keys]),
+        "held_ids": _format_bigint_array([job_id for job_id, _, _ in keys]),
+        "held_generations": _format_bigint_array([generation for _, generation, _ in keys]),
+        "held_claims": _format_bigint_array([claimed for _, _, claimed in keys]),
     }
 
 

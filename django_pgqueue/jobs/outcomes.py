@@ -239,4 +239,5 @@ class JobEndedByQueue(NamedTuple):
     @classmethod
     def from_unstarted_job_row(cls, row: Sequence[Any]) -> JobEndedByQueue:
         """Build a JobEndedByQueue from the database row of a job that was cancelled while waiting to run."""
-        return cls(*row[:6])._replace(limit_key=row[6], has_dependents=row[7])
+        *columns, limit_key, has_dependents, _callback = row
+        return cls(*columns)._replace(limit_key=limit_key, has_dependents=has_dependents)

@@ -152,7 +152,7 @@ SELECT_JOB_SNAPSHOTS = f"""
 def fetch_job_snapshots(leases: Sequence[Lease], *, using: str) -> dict[LeaseKey, JobSnapshot]:
     """Return the current state of each lease's job, by lease key. Deleted jobs are omitted."""
     rows = fetch_all(SELECT_JOB_SNAPSHOTS, build_lease_sql_params(leases), using)
-    return {(row[0], row[1], row[2]): JobSnapshot(row[0], *row[3:]) for row in rows}
+    return {(pk, generation, claimed): JobSnapshot(pk, *rest) for pk, generation, claimed, *rest in rows}
 
 
 def determine_failed_write_reason(

@@ -61,14 +61,15 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     process_batch_isolating_errors(
         extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
     )
-    renewed = frozenset((row[0], row[1], row[2]) for row in rows)
+    cancel_requests = {(pk, generation, claimed): requested for pk, generation, claimed, requested in rows}
+    renewed = frozenset(cancel_requests)
     missing = [lease for lease in ordered if lease.key not in renewed and lease.key not in errors]
     rejections = _ignore_lease_expiry_of_locked_jobs(
         diagnose_failed_job_updates(missing, JobWriteKind.RENEW, using=using), using
     )
     return Renewal(
         renewed=renewed,
-        cancel_requested=frozenset((row[0], row[1], row[2]) for row in rows if row[3]),
+        cancel_requested=frozenset(key for key, requested in cancel_requests.items() if requested),
         busy=frozenset(
             lease.key for lease, rejection in zip(missing, rejections, strict=True) if rejection is None
         ),

@@ -71,20 +71,21 @@ class JobExpirer:
 
     def run_once(self, limit: int = EXPIRE_BATCH) -> int:
         """Cancel up to `limit` expired jobs, and return their number."""
-        cancelled_rows = []
+        jobs = []
         with self.errors.catch_errors():
             with atomic_with_short_lock_timeout(self.using):
                 rows = fetch_all(EXPIRE, {"limit": limit}, self.using)
-                enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=self.using)
-            cancelled_rows = [row[:-1] for row in rows]  # A deferred trigger can still fail the commit.
-        if keys := {row[6]: None for row in cancelled_rows if row[6] is not None}:
+                callbacks = [(job_id, state, callback) for job_id, _, state, *_, callback in rows]
+                enqueue_failure_callbacks(callbacks, using=self.using)
+            # A deferred trigger can still fail the commit.
+            jobs = [JobEndedByQueue.from_unstarted_job_row(row) for row in rows]
+        if keys := {job.limit_key: None for job in jobs if job.limit_key is not None}:
             self.on_limits_freed(list(keys))
-        jobs = [JobEndedByQueue.from_unstarted_job_row(row) for row in cancelled_rows]
         for job in jobs:
             reporting.log_expired_job(job)
             reporting.send_terminated_job_signals(job, using=self.using)
         update_dependents_and_report_cancellations(jobs, using=self.using)
-        return len(cancelled_rows)
+        return len(jobs)
 
 
 # Jobs whose lease has expired and that cannot run again. The index and locks are the same as for reclaiming in
@@ -138,8 +139,8 @@ def finalize_exhausted_jobs(
     using = get_queue_database(using)
     with transaction.atomic(using=using, savepoint=False):
         rows = fetch_all(FINALIZE_EXHAUSTED, params, using)
-        enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=using)
-    return [JobEndedByQueue(*row[:-1]) for row in rows]
+        enqueue_failure_callbacks([(pk, state, callback) for pk, _, state, *_, callback in rows], using=using)
+    return [JobEndedByQueue(*columns) for *columns, _callback in rows]
 
 
 def report_exhausted_jobs(jobs: Sequence[JobEndedByQueue], *, using: str) -> None:

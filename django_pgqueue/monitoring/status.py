@@ -412,8 +412,8 @@ def is_any_job_owned_by_dead_worker(workers: Iterable[WorkerStatus], *, using: s
     dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:
         return False
-    rows = fetch_all(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS}, using)
-    return bool(rows[0][0])
+    [(owns_jobs,)] = fetch_all(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS}, using)
+    return bool(owns_jobs)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -497,9 +497,8 @@ def fetch_failure_groups(
     with atomic_without_jit(using):
         rows = fetch_all(FAILURE_GROUPS, params, using)
     names = FailureGroup.__dataclass_fields__
-    columns = [dict(zip(names, row[:-1], strict=True)) for row in rows]
-    groups = [FailureGroup(**each) for each in columns]
-    return groups, int(rows[0][-1]) if rows else 0
+    groups = [FailureGroup(**dict(zip(names, columns, strict=True))) for *columns, _total in rows]
+    return groups, next((int(total) for *_, total in rows), 0)
 
 
 # Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. Jobs are

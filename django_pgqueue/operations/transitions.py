@@ -378,13 +378,13 @@ class RetryOperation(JobOperation):
     ) -> dict[int, OperationResult]:
         results = super().apply(generations, by=by, using=using, wait=wait)
         if rest := _omit_jobs(generations, results):  # These jobs usually have unique keys.
-            placeholder_ids = [row[0] for row in _execute(RESERVE_UNIQUE_KEYS, rest, {}, using, wait)]
+            placeholder_ids = [pk for (pk,) in _execute(RESERVE_UNIQUE_KEYS, rest, {}, using, wait)]
             with_keys = replace(self, params={"placeholder_ids": placeholder_ids})
             results |= JobOperation.apply(with_keys, rest, by=by, using=using, wait=wait)
         retried_ids = [job_id for job_id, result in results.items() if result.changed]
         if retried_ids and (rows := fetch_all(CANCELLED_DEPENDENTS, {"ids": retried_ids}, using)):
             # Wait for locks, because a skipped dependent would never be retried.
-            self._retry_with_dependents({row[0]: ANY_GENERATION for row in rows}, by, using, wait=True)
+            self._retry_with_dependents({pk: ANY_GENERATION for (pk,) in rows}, by, using, wait=True)
         return results
 
     def explain_refusal(self, job: JobFacts) -> OperationResult | None:

@@ -198,7 +198,7 @@ def get_limit_keys_with_blocked_jobs(*, after: str = "", limit: int, using: str)
 
     At most `limit` keys are returned, starting at the key `after` (inclusive).
     """
-    return [row[0] for row in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
+    return [key for (key,) in fetch_all(BLOCKED_KEYS, {"after": after, "limit": limit}, using)]
 
 
 # Copy each key's rule from its newest blocked job, which is found with one index probe per priority.
@@ -330,7 +330,7 @@ class BlockedJobScanner:
         keys = self.fetch_next_limit_keys()
         if not keys:
             return 0
-        available_keys = [row[0] for row in fetch_all(KEYS_WITH_CAPACITY, {"keys": keys}, self.using)]
+        available_keys = [key for (key,) in fetch_all(KEYS_WITH_CAPACITY, {"keys": keys}, self.using)]
         if available_keys:
             self.found_capacity = True
             self.on_capacity(available_keys)

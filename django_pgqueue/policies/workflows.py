@@ -397,8 +397,9 @@ def cancel_dependents(finished: Iterable[int], *, using: str) -> list[JobEndedBy
     while True:
         with transaction.atomic(using=using, savepoint=False):
             rows = fetch_all(CANCEL_DEPENDENTS, {"ids": ids, "limit": CANCEL_BATCH_SIZE}, using)
-            enqueue_failure_callbacks([(row[0], row[2], row[-1]) for row in rows], using=using)
-        batch = [JobEndedByQueue.from_unstarted_job_row(row[:-1]) for row in rows]
+            callbacks = [(job_id, state, callback) for job_id, _, state, *_, callback in rows]
+            enqueue_failure_callbacks(callbacks, using=using)
+        batch = [JobEndedByQueue.from_unstarted_job_row(row) for row in rows]
         cancelled += batch
         if len(batch) < CANCEL_BATCH_SIZE:
             return cancelled

@@ -116,7 +116,8 @@ class BatchModeExitCheck:
 
     def _has_due_jobs(self, queue_filter: dict[str, Any]) -> bool:
         params = {**queue_filter, "unknown": self._unknown_tasks.get_skipped_tasks()}
-        return bool(fetch_all(HAS_DUE_JOBS_SQL, params, self._using)[0][0])
+        [(has_due_jobs,)] = fetch_all(HAS_DUE_JOBS_SQL, params, self._using)
+        return bool(has_due_jobs)
 
 
 class IdleTimer:
