@@ -452,9 +452,8 @@ def explain_repeated_claims(
                 "shown": str(len(earlier_attempts)),
             }
         sentences.append(
-            JobHistoryMessage(
-                template=_get_repeated_claims_template(all_started, claims, len(earlier_attempts)),
-                parts=parts,
+            _build_history_message(
+                _get_repeated_claims_template(all_started, claims, len(earlier_attempts)), **parts
             )
         )
     rejections = [
@@ -480,9 +479,9 @@ def explain_why_job_was_requeued(
         return ()
     if attempts:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
-        return (JobHistoryMessage(template=_("Waiting to run again: {why}."), parts={"why": clauses}),)
+        return (_build_history_message(_("Waiting to run again: {why}."), why=clauses),)
     clauses = tuple(_describe_changes_between_claims(records, job.generation))
-    return (JobHistoryMessage(template="{why}.", parts={"why": clauses}),) if clauses else ()
+    return (_build_history_message("{why}.", why=clauses),) if clauses else ()
 
 
 def _get_repeated_claims_template(all_started: bool, claims: int, earlier_count: int) -> str:
@@ -553,15 +552,8 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
             if expired_at
             else _("the lease of generation {generation} expired before {at}")
         )
-        return JobHistoryMessage(
-            template=template, parts={"generation": generation, "at": expired_at or failure.created_at}
-        )
+        return _build_history_message(template, generation=generation, at=expired_at or failure.created_at)
     if failure is not None:
-        parts: dict[str, str | datetime] = {
-            "generation": generation,
-            "at": failure.created_at,
-            "why": get_failure_display_name(failure),
-        }
         # A manual retry resets the attempt count.
         if records.job.attempts <= records.job.generation - attempt.generation:
             template = _("generation {generation} failed at {at} ({why})")
@@ -569,11 +561,14 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
             template = _("generation {generation} failed at {at} ({why}) and will be retried automatically")
         else:
             template = _("generation {generation} failed at {at} ({why}) and was retried automatically")
-        return JobHistoryMessage(template=template, parts=parts)
+        return _build_history_message(
+            template, generation=generation, at=failure.created_at, why=get_failure_display_name(failure)
+        )
     if event is not None:
-        return JobHistoryMessage(
-            template=_get_attempt_end_message_template(event),
-            parts={"generation": generation, **_get_event_template_values(event)},
+        return _build_history_message(
+            _get_attempt_end_message_template(event),
+            generation=generation,
+            **_get_event_template_values(event),
         )
     templates = {
         AttemptStatus.DONE: _("generation {generation} succeeded"),
@@ -588,9 +583,7 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
         unknown = _(
             "generation {generation} has no recorded outcome (released before starting, or the record was pruned)"
         )
-    return JobHistoryMessage(
-        template=templates.get(attempt.outcome, unknown), parts={"generation": generation}
-    )
+    return _build_history_message(templates.get(attempt.outcome, unknown), generation=generation)
 
 
 def get_failure_display_name(failure: HistoryFailure) -> str:
@@ -629,7 +622,7 @@ def _describe_changes_between_claims(
     }
     for event in get_events_for_claim(records, generation):
         if event.kind in templates:
-            yield JobHistoryMessage(template=templates[event.kind], parts=_get_event_template_values(event))
+            yield _build_history_message(templates[event.kind], **_get_event_template_values(event))
 
 
 def _get_event_template_values(event: HistoryEvent) -> dict[str, str | datetime]:
@@ -660,12 +653,10 @@ def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: AttemptRec
     template = templates.get(rejection.action, _("its write by {worker} was rejected {later}"))
     later: JobHistoryMessage | str
     if rejection.late_by is None:
-        later = JobHistoryMessage(template=_("at {at}"), parts={"at": rejection.created_at})
+        later = _build_history_message(_("at {at}"), at=rejection.created_at)
     else:
         later = describe_rejected_write_lateness(rejection.verdict, rejection.late_by)
-    return JobHistoryMessage(
-        template=template, parts={"worker": attempt.worker or _("its worker"), "later": later}
-    )
+    return _build_history_message(template, worker=attempt.worker or _("its worker"), later=later)
 
 
 def _summarize_rejected_writes(
@@ -680,13 +671,13 @@ def _summarize_rejected_writes(
         if len(rejections) == 1
         else _("{count} stale writes were rejected, the last at {at}: {action} by generation {generation}.")
     )
-    parts: dict[str, JobHistoryMessageValue] = {
-        "count": str(len(rejections)),
-        "at": rejection.created_at,
-        "action": str(action),
-        "generation": str(attempt.generation),
-    }
-    return JobHistoryMessage(template=template, parts=parts)
+    return _build_history_message(
+        template,
+        count=str(len(rejections)),
+        at=rejection.created_at,
+        action=str(action),
+        generation=str(attempt.generation),
+    )
 
 
 # A workflow group can be arbitrarily large, so limit the number of rows read.
@@ -722,7 +713,7 @@ class RelatedJob:
     def id_and_state_for_display(self) -> JobHistoryMessageValue:
         """The job's ID and state for use in a message. The admin links to the job if it still exists."""
         if not self.state:
-            return JobHistoryMessage(template=_("{job} (deleted)"), parts={"job": str(self.job_id)})
+            return _build_history_message(_("{job} (deleted)"), job=str(self.job_id))
         return ModelObjectReference(model_name="job", key=str(self.job_id), state=self.state)
 
 
@@ -820,23 +811,20 @@ def describe_blocking_prerequisite(
     failed = [each for each in prerequisites.jobs if each.is_failed_prerequisite]
     if job.state == State.BLOCKED:
         if failed and failed[0].state:  # Retrying another of its prerequisites has restored the job.
-            return JobHistoryMessage(
-                template=_("blocked: first retry job {job}"),
-                parts={"job": failed[0].id_and_state_for_display},
+            return _build_history_message(
+                _("blocked: first retry job {job}"), job=failed[0].id_and_state_for_display
             )
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
-            return JobHistoryMessage(
-                template=_("blocked: waiting for job {job}"),
-                parts={"job": unfinished[0].id_and_state_for_display},
+            return _build_history_message(
+                _("blocked: waiting for job {job}"), job=unfinished[0].id_and_state_for_display
             )
         if prerequisites.has_more:
-            return JobHistoryMessage(template=_("blocked: waiting for other jobs"))
-        return JobHistoryMessage(template=_("blocked: waiting for a worker to recheck its prerequisites"))
+            return _build_history_message(_("blocked: waiting for other jobs"))
+        return _build_history_message(_("blocked: waiting for a worker to recheck its prerequisites"))
     if job.state == State.CANCELLED and any(failure.kind == FailureKind.PREREQUISITE for failure in failures):
         if failed:
-            return JobHistoryMessage(
-                template=_("cancelled: it depends on job {job}"),
-                parts={"job": failed[0].id_and_state_for_display},
+            return _build_history_message(
+                _("cancelled: it depends on job {job}"), job=failed[0].id_and_state_for_display
             )
-        return JobHistoryMessage(template=_("cancelled: a prerequisite did not succeed"))
+        return _build_history_message(_("cancelled: a prerequisite did not succeed"))
     return None
