@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from django.db.models import (
@@ -455,29 +456,45 @@ def _iter_candidate_claim_times(records: JobHistoryRecords, generation: int) -> 
         yield job.started_at
 
 
-def _get_attempt_outcome(
-    records: JobHistoryRecords, generation: int
-) -> tuple[AttemptStatus, datetime | None]:
-    job = records.job
-    is_last = generation == job.generation
-    if is_last and job.state == State.RUNNING:
+# An attempt's status, and when the attempt ended, if that is known.
+_Outcome: TypeAlias = tuple[AttemptStatus, datetime | None]
+
+
+def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> _Outcome:
+    return (
+        _get_outcome_from_job_state(records.job, generation)
+        or _get_recorded_outcome(records, generation)
+        or _infer_unrecorded_outcome(records, generation)
+    )
+
+
+def _get_outcome_from_job_state(job: HistoryJob, generation: int) -> _Outcome | None:
+    """Return the outcome of the last attempt of a job that is running or done."""
+    if generation == job.generation and job.state == State.RUNNING:
         is_expired = job.lease_until is not None and job.lease_until < job.clock
         return (AttemptStatus.LOST, job.lease_until) if is_expired else (AttemptStatus.RUNNING, None)
-    if is_last and job.state == State.DONE:
-        return (
-            AttemptStatus.FAILED if job.shown_state == SHOWN_AS_RETRIED else AttemptStatus.DONE,
-            job.finished_at,
-        )
+    if generation == job.generation and job.state == State.DONE:
+        status = AttemptStatus.FAILED if job.shown_state == SHOWN_AS_RETRIED else AttemptStatus.DONE
+        return status, job.finished_at
+    return None
+
+
+def _get_recorded_outcome(records: JobHistoryRecords, generation: int) -> _Outcome | None:
+    """Return the outcome according to the failure or event that ended the attempt."""
     if failure := get_attempt_failure(records, generation):
         if failure.kind == FailureKind.LEASE_EXPIRED:
             return AttemptStatus.LOST, failure.lease_expired_at or failure.created_at
-        return (
-            AttemptStatus.CANCELLED if failure.kind == FailureKind.CANCELLED else AttemptStatus.FAILED
-        ), failure.created_at
+        status = AttemptStatus.CANCELLED if failure.kind == FailureKind.CANCELLED else AttemptStatus.FAILED
+        return status, failure.created_at
     if event := get_attempt_end_event(records, generation):
-        return (
-            AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus(event.kind)
-        ), event.created_at
+        status = AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus(event.kind)
+        return status, event.created_at
+    return None
+
+
+def _infer_unrecorded_outcome(records: JobHistoryRecords, generation: int) -> _Outcome:
+    """Infer the outcome from a later retry or from the job's final state."""
+    job = records.job
     events = get_events_for_claim(records, generation)
     for event in events:
         if event.kind == EventKind.RETRIED:
@@ -489,10 +506,22 @@ def _get_attempt_outcome(
         event.kind == EventKind.CANCEL_REQUESTED and event.previous_state in WAITING_STATES
         for event in events
     )
-    if is_last and job.state in FINISHED_STATES and not cancelled_while_waiting:
+    if generation == job.generation and job.state in FINISHED_STATES and not cancelled_while_waiting:
         return AttemptStatus(job.state), job.finished_at
     can_view_outcomes = records.can_view_failures and records.can_view_events
     return AttemptStatus.UNKNOWN if can_view_outcomes else AttemptStatus.HIDDEN, None
+
+
+class _Rank(IntEnum):
+    """The order of timeline entries that have the same time."""
+
+    ENQUEUE = auto()
+    OMITTED_ATTEMPTS = auto()
+    FAILURE_OR_EVENT = auto()
+    CLAIM = auto()
+    CANCEL_REQUEST = auto()
+    FINISH = auto()
+    REJECTED_WRITE = auto()
 
 
 def build_history_entries(
@@ -509,31 +538,31 @@ def build_history_entries(
         last_record_at[record.generation] = max(
             record.created_at, last_record_at.get(record.generation, record.created_at)
         )
-    keyed_entries: list[tuple[datetime, int, int, HistoryEntry]] = [
-        (job.enqueued_at, 0, 0, _build_enqueue_entry(job))
-    ]
+    # Each entry follows its sort key: a time, a rank, and a position among the entries of that rank.
+    entries = [(job.enqueued_at, _Rank.ENQUEUE, 0, _build_enqueue_entry(job))]
     sort_time = job.enqueued_at
-    if claims > len(attempts):
-        keyed_entries.append((sort_time, 1, 0, _build_omitted_attempts_entry(claims - len(attempts))))
+    if (omitted := claims - len(attempts)) > 0:
+        entries.append((sort_time, _Rank.OMITTED_ATTEMPTS, 0, _build_omitted_attempts_entry(omitted)))
     for attempt in attempts:
         generation = attempt.generation
         sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
-        keyed_entries.append((sort_time, 3, generation, _build_claim_entry(attempt)))
-    keyed_entries += [
-        (item.created_at, 2, item.generation, build_failure_entry(item)) for item in records.failures
-    ]
-    keyed_entries += [
-        (item.created_at, 5, item.pk, _build_rejected_write_entry(item)) for item in records.rejections
-    ]
-    keyed_entries += [
-        (item.created_at, 2, item.generation, _build_event_entry(item)) for item in records.events
-    ]
+        entries.append((sort_time, _Rank.CLAIM, generation, _build_claim_entry(attempt)))
+    for failure in records.failures:
+        entries.append(
+            (failure.created_at, _Rank.FAILURE_OR_EVENT, failure.generation, build_failure_entry(failure))
+        )
+    for event in records.events:
+        entries.append(
+            (event.created_at, _Rank.FAILURE_OR_EVENT, event.generation, _build_event_entry(event))
+        )
+    for write in records.rejections:
+        entries.append((write.created_at, _Rank.REJECTED_WRITE, write.pk, _build_rejected_write_entry(write)))
     if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
-        keyed_entries.append((job.cancel_requested_at, 4, 0, _build_cancel_request_entry(job)))
+        entries.append((job.cancel_requested_at, _Rank.CANCEL_REQUEST, 0, _build_cancel_request_entry(job)))
     if job.state not in UNFINISHED_STATES:
         sort_time = max(sort_time, job.finished_at or sort_time, last_record_at.get(claims, sort_time))
-        keyed_entries.append((sort_time, 4, 1, _build_job_finished_entry(job)))
-    return tuple(item for *_key, item in sorted(keyed_entries, key=lambda entry: entry[:3]))
+        entries.append((sort_time, _Rank.FINISH, 0, _build_job_finished_entry(job)))
+    return tuple(item for *_key, item in sorted(entries, key=lambda entry: entry[:3]))
 
 
 def _build_enqueue_entry(job: HistoryJob) -> HistoryEntry:
