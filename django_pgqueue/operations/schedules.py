@@ -7,7 +7,7 @@ processes cannot overwrite each other's schedules during a rolling deployment.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta, tzinfo
 from itertools import islice
@@ -481,8 +481,7 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
             `SCHEDULES` is invalid. The other schedules are still saved.
     """
     using = get_queue_database(using)
-    rows = Schedule.objects.using(using)
-    known = list(rows.filter(declared__isnull=False))
+    known = list(Schedule.objects.using(using).filter(declared__isnull=False))
     # Schedules may be declared in modules that this process has not imported yet.
     import_errors = discover_tasks(
         *{row.task.rpartition(".")[0] for row in known if _may_still_be_declared_in_code(row)}
@@ -496,26 +495,14 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
         return SyncResult()
     names: dict[str, list[str]] = defaultdict(list)
     with transaction.atomic(using=using):
-        queryset = rows.filter(Q(declared__isnull=False) | Q(name__in=declarations)).order_by("pk")
-        matched, undeclared = {}, []
-        for row in queryset.select_for_update(no_key=True):
-            if row.name in declarations:
-                matched[row.name] = row
-            elif _was_declared_by_this_project(row) and row.name not in invalid_entries:
-                if row.task.rpartition(".")[0] in import_errors:
-                    names["kept"].append(row.name)
-                else:
-                    undeclared.append(row)
-        matched |= _find_renamed_schedules(
-            undeclared, [each for name, each in declarations.items() if name not in matched]
-        )
-        new = [
-            Schedule(name=name, declared=_serialize_schedule_declaration(each), **each.field_values)
-            for name, each in declarations.items()
-            if name not in matched
-        ]
-        rows.bulk_create(new, ignore_conflicts=True)  # A concurrent sync may insert the same rows.
-        names["added"] = [row.name for row in new]
+        matched, missing = _lock_and_match_schedules(declarations, using)
+        missing = [row for row in missing if row.name not in invalid_entries]
+        names["kept"] = [row.name for row in missing if row.task.rpartition(".")[0] in import_errors]
+        undeclared = [row for row in missing if row.name not in names["kept"]]
+        unmatched = [each for name, each in declarations.items() if name not in matched]
+        matched |= _find_renamed_schedules(undeclared, unmatched)
+        new = [each for each in unmatched if each.name not in matched]
+        names["added"] = _create_declared_schedules(new, using)
         for name, row in matched.items():
             if row.declared is None:
                 errors.append(
@@ -525,15 +512,38 @@ def sync_schedules(*, using: str | None = None) -> SyncResult:
                 )
             elif changes := _update_schedule_from_declaration(row, declarations[name]):
                 names[_classify_schedule_change(changes)].append(name)
-        for row in {*undeclared} - {*matched.values()}:
-            # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
-            _update_schedule(
-                row, declared={}, enabled=False, error="", disabled_by_sync=row.enabled or bool(row.error)
-            )
-            names["disabled"].append(row.name)
+        names["disabled"] = _disable_undeclared_schedules({*undeclared} - {*matched.values()})
     if errors:
         raise ValueError(" ".join(errors))
     return SyncResult(**{change: tuple(sorted(each)) for change, each in names.items()})
+
+
+def _lock_and_match_schedules(
+    names: Collection[str], using: str
+) -> tuple[dict[str, Schedule], list[Schedule]]:
+    """Lock the schedules, and return those with these names and the others that this project once declared."""
+    queryset = Schedule.objects.using(using).filter(Q(declared__isnull=False) | Q(name__in=names))
+    rows = list(queryset.order_by("pk").select_for_update(no_key=True))
+    matched = {row.name: row for row in rows if row.name in names}
+    return matched, [row for row in rows if row.name not in names and _was_declared_by_this_project(row)]
+
+
+def _create_declared_schedules(declarations: Iterable[ScheduleDeclaration], using: str) -> list[str]:
+    new = [
+        Schedule(name=each.name, declared=_serialize_schedule_declaration(each), **each.field_values)
+        for each in declarations
+    ]
+    # A concurrent sync may insert the same rows.
+    Schedule.objects.using(using).bulk_create(new, ignore_conflicts=True)
+    return [row.name for row in new]
+
+
+def _disable_undeclared_schedules(rows: Collection[Schedule]) -> list[str]:
+    for row in rows:
+        # A schedule disabled by an operator has no error. It must stay disabled if the declaration returns.
+        disabled_by_sync = row.enabled or bool(row.error)
+        _update_schedule(row, declared={}, enabled=False, error="", disabled_by_sync=disabled_by_sync)
+    return [row.name for row in rows]
 
 
 def _may_still_be_declared_in_code(row: Schedule) -> bool:
