@@ -11,6 +11,7 @@ cancellation calls for, if any. `{wait}` is empty or `SKIP LOCKED`.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -547,10 +548,11 @@ def run_with_conflict_retry(
     return work() if connections[using].in_atomic_block else retry_on_conflict(work)
 
 
-def is_unique_key_lock_timeout(error: BaseException) -> bool:
-    """Return whether `error` is a lock timeout caused by another transaction inserting the same unique key."""
-    diagnostics = getattr(error.__cause__, "diag", None)
-    return is_lock_timeout(error) and "inserting index tuple" in f"{getattr(diagnostics, 'context', '')}"
+def is_row_lock_timeout(error: BaseException) -> bool:
+    """Return whether `error` is a timeout on one row, such as an uncommitted unique key, and not on a table."""
+    # The server may translate the context, but every language gives the row's position, as in "(0,7)".
+    context = getattr(getattr(error.__cause__, "diag", None), "context", None)
+    return is_lock_timeout(error) and bool(re.search(r"\d, ?\d", context or ""))
 
 
 BATCH_SIZE = 1_000
@@ -622,6 +624,6 @@ def _apply_operation_to_batch(
             if not is_lock_timeout(error):
                 raise
             results, deadline = {}, deadline or time.monotonic() + MAX_BISECT_SECONDS
-            if len(part) > 1 and is_unique_key_lock_timeout(error) and time.monotonic() <= deadline:
+            if len(part) > 1 and is_row_lock_timeout(error) and time.monotonic() <= deadline:
                 parts += part[len(part) // 2 :], part[: len(part) // 2]
         yield results

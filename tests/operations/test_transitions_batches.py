@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
-from django.db import transaction
+from django.db import DatabaseError, DataError, connection, transaction
 
 from django_pgqueue import operations
 from django_pgqueue.models import Event, Job
@@ -48,6 +51,28 @@ def test_bulk_retry_skips_only_jobs_with_key_conflicts() -> None:
     ]  # fmt: skip
 
 
+@pytest.fixture(params=[None, pytest.param("de_DE.UTF-8", marks=pytest.mark.slow)])
+def lc_messages(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Set the language of the server's messages, or skip the test if the server does not translate them."""
+    if request.param is None:
+        yield
+        return
+    with connection.cursor() as cursor:
+        try:
+            cursor.execute("SELECT set_config('lc_messages', %s, false)", [request.param])
+        except DatabaseError as error:
+            pytest.skip(f"cannot set lc_messages: {error}")
+        try:
+            with pytest.raises(DataError) as raised:
+                cursor.execute("SELECT 1 / 0")
+            if "division by zero" in str(raised.value):
+                pytest.skip("the server has no German translation")
+            yield
+        finally:
+            cursor.execute("RESET lc_messages")
+
+
+@pytest.mark.usefixtures("lc_messages")
 def test_bulk_retry_skips_job_whose_duplicate_is_being_enqueued() -> None:
     keyed = create_failed_job(unique_key="k")
     others = [create_failed_job(unique_key=f"k{number}") for number in range(6)]
@@ -57,6 +82,18 @@ def test_bulk_retry_skips_job_whose_duplicate_is_being_enqueued() -> None:
         assert {row(job_id).state for job_id in others} == {"ready"}
         other.commit()
     assert operations.retry(keyed).message == "another unfinished job has the same unique key"
+
+
+@pytest.mark.parametrize(
+    ("context", "expected"),
+    [("Indextupel (0,7)", True), ("enregistrement (0, 7)", True), ("0,7 튜플", True), (None, False)],
+)
+def test_wait_for_a_row_is_recognized_in_any_language(context: str | None, expected: bool) -> None:
+    cause: Any = Exception()
+    cause.diag = SimpleNamespace(sqlstate="55P03", context=context)
+    error = DatabaseError()
+    error.__cause__ = cause
+    assert transitions.is_row_lock_timeout(error) is expected
 
 
 def test_retry_reports_conflict_with_concurrently_committed_key() -> None:
