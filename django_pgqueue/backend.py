@@ -40,16 +40,14 @@ from .db.routing import (
 )
 from .exceptions import InvalidPayload
 from .serialization import decode_headers, encode_normalized_payload, encode_payload
-from .tasks.arguments import (
-    allows_extended_types,
-    build_unique_or_limit_key,
-    normalize_task_arguments,
-    split_into_args_and_kwargs,
-)
-from .tasks.base import PgTask, check_import_path, encode_option_overrides, validate_task_options
+from .tasks.arguments import build_unique_or_limit_key, normalize_task_arguments, split_into_args_and_kwargs
+from .tasks.base import PgTask
 from .tasks.limits import get_limit_rule
 from .tasks.middleware import EnqueueCall, build_headers, get_middleware, has_middleware
+from .tasks.options import get_extra_options
+from .tasks.overrides import encode_option_overrides
 from .tasks.sensitive import find_sensitive_arguments
+from .tasks.validation import check_import_path, validate_task_options
 
 if TYPE_CHECKING:
     from .jobs.bulk import BulkInsertResult
@@ -207,7 +205,7 @@ class PgQueueBackend(BaseTaskBackend):
                 find_jobs,
             )
         else:
-            payload_options["extended_types"] = allows_extended_types(task)
+            payload_options["extended_types"] = get_extra_options(task).extended_types
 
             def encode_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
                 sensitive = find_sensitive_arguments(task, args, kwargs)
@@ -318,17 +316,17 @@ class PgQueueBackend(BaseTaskBackend):
     def _build_base_enqueue_request(self, task: Task, payload: str) -> EnqueueRequest:
         from .jobs.enqueue import EnqueueRequest
 
-        pg_task = task if isinstance(task, PgTask) else None
+        options = get_extra_options(task)
         return EnqueueRequest(
             task=task.module_path,
             payload=payload,
             queue=task.queue_name,
             priority=int(task.priority),  # Django also accepts integral floats such as 3.0.
-            max_attempts=(pg_task and pg_task.max_attempts) or self.conf.max_attempts,
+            max_attempts=options.max_attempts or self.conf.max_attempts,
             backend=self.alias,
             run_after=run_after_to_utc(task.run_after),
-            delay=max(pg_task.run_in, timedelta(0)) if pg_task and pg_task.run_in is not None else None,
-            headers=build_headers(self.conf.middleware, task),
+            delay=None if options.run_in is None else max(options.run_in, timedelta(0)),
+            headers=build_headers(self.conf.middleware, task, options.headers),
         )
 
     def _get_payload_options(self, task: Task) -> dict[str, Any]:

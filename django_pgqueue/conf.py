@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any
 
 import django
 from django.conf import global_settings, settings
@@ -20,9 +20,6 @@ from django.utils.module_loading import import_string
 from . import constants
 from .constants import ALL_QUEUES, MAX_QUEUE_NAME, FencingMode
 from .retry import DEFAULT_BACKOFF, RetryPolicy, get_retry_policy_error
-
-if TYPE_CHECKING:
-    from .backend import PgQueueBackend
 
 BACKEND_PATH = "django_pgqueue.backend.PgQueueBackend"
 EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
@@ -298,11 +295,6 @@ def parse_backend_options(alias: str, raw: Mapping[str, Any]) -> Options:
         return Options(**{field_names[key]: value for key, value in raw.items()})
     except ImproperlyConfigured as error:
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
-
-
-def is_queue_backend(backend: object) -> TypeGuard[PgQueueBackend]:
-    """Return whether a task backend is this package's. Lower layers cannot import the class for `isinstance()`."""
-    return hasattr(backend, "has_workers")
 
 
 def backend_aliases() -> list[str]:

@@ -54,7 +54,8 @@ def render_backend_options() -> str:
 
 
 def render_task_options() -> str:
-    from django_pgqueue.tasks.base import PgTask, TaskOptions
+    from django_pgqueue.tasks.base import PgTask
+    from django_pgqueue.tasks.options import TaskOptions
 
     comments = get_attribute_comments(TaskOptions.__module__, TaskOptions.__name__)
     overridable = inspect.signature(PgTask.using).parameters

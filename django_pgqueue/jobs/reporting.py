@@ -29,11 +29,12 @@ from ..models import Job
 from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result
 from ..signals import has_receivers, job_failed, send_signal, should_send_signal
+from ..tasks.backends import get_signal_sender
 from ..tasks.registry import find_imported_task
 from ..tracebacks import get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
-from .results import JobError, get_signal_sender, task_result_from_job, task_result_from_lease
+from .results import JobError, task_result_from_job, task_result_from_lease
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend

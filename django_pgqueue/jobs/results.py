@@ -1,28 +1,22 @@
 """`JobResult`, which the backend returns for a job, and the functions that build it.
 
-A result can be built even if its task or queue no longer exists. `wait()` polls the job's row at increasing
-intervals.
+A result can be built even if its task or queue no longer exists.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import timedelta
-from functools import lru_cache, partial
+from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from asgiref.sync import sync_to_async
-from django.core.exceptions import ImproperlyConfigured
-from django.core.signals import setting_changed
-from django.db import connections
-from django.utils.module_loading import import_string
 
 from ..compat import (
     InvalidTask,
@@ -32,14 +26,9 @@ from ..compat import (
     TaskResultDoesNotExist,
     TaskResultStatus,
     async_unsafe,
-    task_backends,
 )
-from ..conf import BACKEND_PATH, get_raw_backend_options, is_queue_backend, parse_backend_options
-from ..constants import FINISHED_STATES, State, parse_row_id
-from ..db.connections import get_idle_pooled_connections, in_test_transaction
-from ..db.routing import SELECTED_DATABASE, get_backend_databases, get_queue_database, iter_queue_databases
-from ..db.sessions import CURRENT_TRACKER
-from ..db.sql import ROW_IS_UNCOMMITTED
+from ..constants import State, parse_row_id
+from ..db.routing import SELECTED_DATABASE, get_backend_databases
 from ..log import escape_unprintable
 from ..models import Failure, Job
 from ..serialization import (
@@ -50,14 +39,16 @@ from ..serialization import (
     load_json_lenient,
 )
 from ..tasks.arguments import KeyRule, build_unique_or_limit_key
-from ..tasks.base import PgTask, decode_option_overrides
+from ..tasks.backends import get_backend_max_attempts, get_job_database, get_queue_backend, is_queue_backend
+from ..tasks.base import PgTask
+from ..tasks.options import get_extra_options
+from ..tasks.overrides import decode_option_overrides
 from ..tasks.registry import find_imported_task, find_task_or_none, import_from_trusted_module
-from ..tasks.schedules import ScheduleDeclaration
-from .lease import Lease, seconds_since_boot
+from .lease import Lease
+from .polling import ResultPoller
 from .progress import Progress, get_job_progress
 
 if TYPE_CHECKING:
-    from ..backend import PgQueueBackend
     from ..operations.base import OperationResult
 
 R_co = TypeVar("R_co", covariant=True)
@@ -108,7 +99,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
     @property
     def headers(self) -> Mapping[str, Any]:
         """A read-only mapping of the headers set with `using(headers=...)`. Empty if the job has none."""
-        return freeze_headers(getattr(self.task, "headers", None))
+        return freeze_headers(get_extra_options(self.task).headers)
 
     def refresh(self) -> None:
         """Reload the job's status from its own database, whichever database the routers would now choose.
@@ -144,7 +135,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         Returns:
             An `OperationResult` that says what was done, or why the job could not be cancelled.
         """
-        return _get_queue_backend(self.backend).cancel(self, force=force, by=by)
+        return get_queue_backend(self.backend).cancel(self, force=force, by=by)
 
     async def acancel(self, *, force: bool = False, by: str = "") -> OperationResult:
         """Cancel the job from async code, or ask it to stop if it is running.
@@ -215,41 +206,6 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         if job_id is None:
             raise TaskResultDoesNotExist(self.id)
         return ResultPoller(job_id, timeout=timeout, using=get_job_database(self))
-
-
-def get_job_database(result: TaskResult) -> str:
-    """Return the alias of the database that stores a result's job."""
-    return getattr(result, "database", None) or get_database_for_new_jobs(result.backend)
-
-
-def get_database_for_new_jobs(backend: str) -> str:
-    """Return the alias of the database in which the named task backend would now store a job."""
-    return get_queue_database(
-        getattr(task_backends[backend], "database", None) if backend in task_backends else None
-    )
-
-
-def get_task_backend_databases(backend: str) -> Sequence[str]:
-    """Return the aliases of all databases in which the named task backend stores jobs."""
-    options = getattr(task_backends[backend], "conf", None) if backend in task_backends else None
-    return get_backend_databases(options) if options else iter_queue_databases() or [get_queue_database()]
-
-
-def get_schedule_databases(schedule: ScheduleDeclaration) -> Sequence[str]:
-    """Return the aliases of the databases that a schedule declared in code belongs to."""
-    aliases = get_task_backend_databases(schedule.backend)
-    return aliases if schedule.all_databases else aliases[:1]
-
-
-def _get_queue_backend(alias: str) -> PgQueueBackend:
-    """Return the PgQueueBackend that is configured under `alias` in the TASKS setting.
-
-    If the alias is missing or uses another backend class, return a PgQueueBackend with default options.
-    """
-    backend_class: type[PgQueueBackend] = import_string(BACKEND_PATH)
-    if alias in task_backends and isinstance(backend := task_backends[alias], backend_class):
-        return backend
-    return backend_class(alias, {})
 
 
 class JobError(TaskError):
@@ -384,7 +340,7 @@ def task_from_job(job: Job, *, import_task: bool = True) -> Task:
         **decode_option_overrides(job.payload),
     }
     if not isinstance(task, PgTask) or job.max_attempts != (
-        task.max_attempts or _get_backend_max_attempts(job.backend)
+        task.max_attempts or get_backend_max_attempts(job.backend)
     ):
         changes["max_attempts"] = job.max_attempts
     if task is None:
@@ -418,15 +374,6 @@ def _return_fixed_unique_key(key: str, /, *args: Any, **kwargs: Any) -> str:
     return key
 
 
-@lru_cache(maxsize=32)
-def _get_backend_max_attempts(alias: str) -> int | None:
-    """Return the MAX_ATTEMPTS of a backend, None if its options cannot be read."""
-    try:
-        return parse_backend_options(alias, get_raw_backend_options(alias)).max_attempts
-    except (ImproperlyConfigured, LookupError):
-        return None
-
-
 def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
     """Return a copy of a task with some options changed, without validating them.
 
@@ -442,7 +389,7 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
         else:
             value = None if item.default is MISSING else item.default
         object.__setattr__(copy, item.name, value)
-    if getattr(copy, "on_duplicate", None) == "replace":
+    if isinstance(copy, PgTask) and copy.on_duplicate == "replace":
         object.__setattr__(copy, "unique_until", "start")
     return copy
 
@@ -456,21 +403,6 @@ def _make_placeholder_function(path: str) -> FunctionType:
     module, _, name = path.rpartition(".")
     placeholder.__module__, placeholder.__qualname__, placeholder.__name__ = module, name, name
     return placeholder  # type: ignore[return-value]
-
-
-@lru_cache(maxsize=32)
-def get_signal_sender(alias: str) -> type | None:
-    """Return the backend class to use as the sender of `django.tasks` signals, or None for an unknown alias."""
-    return type(task_backends[alias]) if alias in task_backends else None
-
-
-def _clear_backend_caches(*, setting: str, **kwargs: Any) -> None:
-    if setting == "TASKS":
-        get_signal_sender.cache_clear()
-        _get_backend_max_attempts.cache_clear()
-
-
-setting_changed.connect(_clear_backend_caches, dispatch_uid="django_pgqueue.jobs.results")
 
 
 _NO_TIMESTAMPS = {"enqueued_at": None, "started_at": None, "finished_at": None, "last_attempted_at": None}
@@ -599,93 +531,3 @@ class WorkflowResults(EnqueuedMany[Any]):
         if not self:
             raise IndexError("The workflow has no steps, so it has no last result.")
         return self[-1]
-
-
-FIRST_POLL_SECONDS = 0.02
-MAX_POLL_SECONDS = 1.0
-
-# Takes no lock. Index: primary key.
-POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
-
-# Also returns whether the current transaction wrote the row, which is then invisible to workers, and whether
-# the transaction can see other commits.
-POLL_STATE_IN_TRANSACTION = f"""
-    SELECT state, queue,
-           CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN {ROW_IS_UNCOMMITTED} ELSE false END,
-           current_setting('transaction_isolation') = 'read committed'
-    FROM django_pgqueue_job
-    WHERE id = %(id)s
-"""
-
-
-class ResultPoller:
-    """Poll a job until it finishes. `timeout` is a timedelta, a number of seconds, or None for no limit."""
-
-    def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
-        self._job_id = job_id
-        self._using = using
-        self._timeout_seconds = _timeout_to_seconds(timeout)
-        self._deadline = seconds_since_boot() + self._timeout_seconds  # freezegun stops time.monotonic().
-        self._pause = FIRST_POLL_SECONDS
-
-    def poll(self) -> float | None:
-        """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
-
-        Raise TimeoutError after the timeout, TaskResultDoesNotExist if the job was deleted, and RuntimeError
-        if the current transaction could never see the job finish.
-        """
-        state, queue = self._fetch_job_state_and_queue()
-        if state in FINISHED_STATES:
-            return None
-        remaining = self._deadline - seconds_since_boot()
-        if remaining <= 0:
-            hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
-            raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
-        pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
-        return min(pause, remaining)
-
-    def _fetch_job_state_and_queue(self) -> tuple[str, str]:
-        connection = connections[self._using]
-        # A session that the caller already has may have settings such as its tenant. A job's is never replaced.
-        is_borrowed = connection.connection is None and CURRENT_TRACKER.get() is None
-        connection.ensure_connection()
-        in_transaction = connection.in_atomic_block or not connection.get_autocommit()
-        with connection.cursor() as cursor:
-            cursor.execute(POLL_STATE_IN_TRANSACTION if in_transaction else POLL_STATE, {"id": self._job_id})
-            row = cursor.fetchone()
-        if is_borrowed and connection in get_idle_pooled_connections():
-            connection.close()
-        if row is None:
-            raise TaskResultDoesNotExist(str(self._job_id))
-        state, queue, *visibility = row
-        if visibility and state not in FINISHED_STATES:
-            self._raise_if_transaction_prevents_waiting(*visibility)
-        return state, queue
-
-    def _raise_if_transaction_prevents_waiting(self, is_uncommitted: bool, is_read_committed: bool) -> None:
-        if is_uncommitted and in_test_transaction(connections[self._using]):
-            raise RuntimeError(
-                f"Cannot wait for job {self._job_id}: it was enqueued in the test case's own transaction, so workers"
-                " cannot see it. Run it with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a"
-                " worker."
-            )
-        if is_uncommitted:
-            raise RuntimeError(
-                f"Cannot wait for job {self._job_id}: it was enqueued or changed in this transaction on"
-                f" {self._using!r}, so workers cannot see it yet. Call wait() after the transaction.atomic() block."
-            )
-        if not is_read_committed:
-            raise RuntimeError(
-                f"Cannot wait for job {self._job_id}: the transaction on {self._using!r} does not use READ COMMITTED,"
-                " so it would never see the job finish. Call wait() outside the transaction."
-            )
-
-
-def _timeout_to_seconds(timeout: timedelta | float | None) -> float:
-    if timeout is None:
-        return math.inf
-    if isinstance(timeout, timedelta):
-        return timeout.total_seconds()
-    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or math.isnan(timeout):
-        raise TypeError(f"timeout must be a timedelta, a number of seconds or None, not {timeout!r}")
-    return float(timeout)

@@ -21,6 +21,7 @@ from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
 from ..exceptions import INTERRUPTIONS, InvalidPayload
 from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger
 from ..retry import Backoff
+from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task
 from .delivery import deliver
 from .messages import encode_message
@@ -131,7 +132,7 @@ class EmailBackend(BaseEmailBackend):
         alias = conf.get_email_task_backend()
         backend = task_backends[alias]
         block: AbstractContextManager[None] = nullcontext()
-        if conf.is_queue_backend(backend) and backend.has_workers and (self.fail_silently or len(calls) > 1):
+        if is_queue_backend(backend) and backend.has_workers and (self.fail_silently or len(calls) > 1):
             # The savepoint keeps a suppressed error from breaking the caller's transaction.
             block = transaction.atomic(using=backend.database)
         with block:

@@ -14,8 +14,8 @@ from django.utils.translation import gettext_noop
 from ..compat import TaskResult
 from ..constants import RUN_AFTER, State, parse_row_id
 from ..db.routing import get_queue_database, require_selected_database
-from ..jobs.results import get_task_backend_databases
 from ..models import Job
+from ..tasks.backends import get_task_backend_databases
 
 JobReference: TypeAlias = "int | str | TaskResult | Job"
 

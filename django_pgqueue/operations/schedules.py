@@ -28,12 +28,7 @@ from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
-from ..jobs.results import (
-    JobResult,
-    get_schedule_databases,
-    mark_result_as_existing_job,
-    task_result_from_job,
-)
+from ..jobs.results import JobResult, mark_result_as_existing_job, task_result_from_job
 from ..models import Event, Failure, Job, Schedule
 from ..models.failure import OLDEST_FIRST
 from ..models.schedule_run import RUN_DURATION
@@ -45,6 +40,7 @@ from ..policies.schedules import (
     record_runs,
 )
 from ..serialization import sanitize_text
+from ..tasks.backends import get_schedule_databases
 from ..tasks.registry import (
     discover_tasks,
     find_task,

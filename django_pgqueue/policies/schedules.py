@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task
-from ..conf import are_schedules_enabled, is_queue_backend
+from ..conf import are_schedules_enabled
 from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
@@ -34,11 +34,11 @@ from ..jobs.bulk import enqueue_jobs_with_different_options
 from ..jobs.enqueue import EnqueuedJob, EnqueueRequest
 from ..jobs.lease import EPOCH, to_epoch_microseconds
 from ..jobs.reporting import send_task_enqueued_for_jobs
-from ..jobs.results import get_schedule_databases
 from ..log import log_extra, logger
 from ..models import Schedule
 from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
 from ..tasks.arguments import check_task_arguments
+from ..tasks.backends import get_schedule_databases, is_queue_backend
 from ..tasks.registry import find_task
 from ..tasks.schedules import (
     get_declared_schedules,

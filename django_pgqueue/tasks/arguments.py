@@ -15,20 +15,16 @@ from typing import Any
 from ..compat import InvalidTask, Task, get_signature
 from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
 from ..serialization import normalize_arguments, sanitize_text
+from .options import get_extra_options
 
 POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-
-
-def allows_extended_types(task: Task) -> bool:
-    """Return whether the task's arguments and result may contain UUIDs, decimals, dates, times and durations."""
-    return getattr(task, "extended_types", False)
 
 
 def normalize_task_arguments(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments as the task will receive them. Raise InvalidPayload if they cannot be stored."""
-    return normalize_arguments(args, kwargs, extended_types=allows_extended_types(task))
+    return normalize_arguments(args, kwargs, extended_types=get_extra_options(task).extended_types)
 
 
 def check_task_arguments(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from ..compat import InvalidTask, Task, get_signature
 from ..serialization import load_json_lenient
 from .arguments import POSITIONAL_KINDS, get_placeholder_names
+from .options import ExtraOptions
 
 if TYPE_CHECKING:
     from .base import PgTask
@@ -41,7 +42,7 @@ def find_sensitive_arguments(
     task: Task | None, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[str | int]:
     """Return the positions and keywords of the arguments in a call that the task declares sensitive."""
-    if task is None or not getattr(task, "sensitive_arguments", ()):
+    if not isinstance(task, ExtraOptions) or not task.sensitive_arguments:
         return []
     return _select_sensitive(cast("PgTask[..., Any]", task), [*range(len(args)), *kwargs])
 

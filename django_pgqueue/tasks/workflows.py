@@ -14,8 +14,9 @@ from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
 
 from ..compat import InvalidTask, Task, is_task
-from ..conf import BACKEND_PATH, is_queue_backend
+from ..conf import BACKEND_PATH
 from .arguments import check_task_arguments
+from .backends import is_queue_backend
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend

@@ -15,8 +15,9 @@ from ..models import Job
 from ..models.querysets import JobQuerySet
 from ..serialization import get_payload_arguments, get_requested_start_time, normalize_json
 from ..tasks.arguments import build_unique_or_limit_key
-from ..tasks.base import JOB_OVERRIDES, PgTask, decode_option_overrides
+from ..tasks.base import PgTask
 from ..tasks.limits import get_limit_rule
+from ..tasks.overrides import JOB_OVERRIDES, decode_option_overrides
 from ..tasks.registry import find_task_or_none
 from .clock import get_pending_on_commit_callbacks_warning
 from .frozen_time import get_mocked_time

@@ -18,6 +18,7 @@ from ..backend import PgQueueBackend
 from ..checks import check_settings
 from ..compat import Task, TaskResult
 from ..conf import Options
+from ..tasks.backends import get_job_database
 
 if TYPE_CHECKING:
     from ..jobs.bulk import BulkInsertResult
@@ -70,7 +71,7 @@ class ImmediateBackend(PgQueueBackend):
         Raises:
             InvalidPayload: If `PgQueueBackend` could not store the arguments.
         """
-        from ..jobs.results import get_job_database, mark_result_as_existing_job  # imports models
+        from ..jobs.results import mark_result_as_existing_job  # imports models
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():

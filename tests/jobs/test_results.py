@@ -16,10 +16,11 @@ from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.jobs.claim import claim
-from django_pgqueue.jobs.results import get_signal_sender, task_result_from_lease
+from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.operations import cancel, retry
+from django_pgqueue.tasks.backends import get_signal_sender
 from testproject.consumer import complete, fail, release
 from tests.worker.batches import run_worker, succeed
 

@@ -18,8 +18,8 @@ from django.utils.module_loading import import_string
 
 from ...conf import are_schedules_enabled, is_debug
 from ...db.sessions import find_undersized_pools
-from ...jobs.results import get_schedule_databases
 from ...log import ConsoleLogLevels, enable_console_logging, log_extra, logger
+from ...tasks.backends import get_schedule_databases
 from ...tasks.registry import get_imported_task_paths
 from ...tasks.schedules import ScheduleDeclaration, get_declared_schedules
 from ...worker.attempt.job_process import import_project

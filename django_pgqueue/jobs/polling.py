@@ -1,0 +1,104 @@
+"""Poll a job's row at increasing intervals, for `JobResult.wait()` and `await_()`."""
+
+from __future__ import annotations
+
+import math
+from datetime import timedelta
+
+from django.db import connections
+
+from ..compat import TaskResultDoesNotExist
+from ..constants import FINISHED_STATES, State
+from ..db.connections import get_idle_pooled_connections, in_test_transaction
+from ..db.sessions import CURRENT_TRACKER
+from ..db.sql import ROW_IS_UNCOMMITTED
+from .lease import seconds_since_boot
+
+FIRST_POLL_SECONDS = 0.02
+MAX_POLL_SECONDS = 1.0
+
+# Takes no lock. Index: primary key.
+POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
+
+# Also returns whether the current transaction wrote the row, which is then invisible to workers, and whether
+# the transaction can see other commits.
+POLL_STATE_IN_TRANSACTION = f"""
+    SELECT state, queue,
+           CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN {ROW_IS_UNCOMMITTED} ELSE false END,
+           current_setting('transaction_isolation') = 'read committed'
+    FROM django_pgqueue_job
+    WHERE id = %(id)s
+"""
+
+
+class ResultPoller:
+    """Poll a job until it finishes. `timeout` is a timedelta, a number of seconds, or None for no limit."""
+
+    def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
+        self._job_id = job_id
+        self._using = using
+        self._timeout_seconds = _timeout_to_seconds(timeout)
+        self._deadline = seconds_since_boot() + self._timeout_seconds  # freezegun stops time.monotonic().
+        self._pause = FIRST_POLL_SECONDS
+
+    def poll(self) -> float | None:
+        """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
+
+        Raise TimeoutError after the timeout, TaskResultDoesNotExist if the job was deleted, and RuntimeError
+        if the current transaction could never see the job finish.
+        """
+        state, queue = self._fetch_job_state_and_queue()
+        if state in FINISHED_STATES:
+            return None
+        remaining = self._deadline - seconds_since_boot()
+        if remaining <= 0:
+            hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
+            raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
+        pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
+        return min(pause, remaining)
+
+    def _fetch_job_state_and_queue(self) -> tuple[str, str]:
+        connection = connections[self._using]
+        # A session that the caller already has may have settings such as its tenant. A job's is never replaced.
+        is_borrowed = connection.connection is None and CURRENT_TRACKER.get() is None
+        connection.ensure_connection()
+        in_transaction = connection.in_atomic_block or not connection.get_autocommit()
+        with connection.cursor() as cursor:
+            cursor.execute(POLL_STATE_IN_TRANSACTION if in_transaction else POLL_STATE, {"id": self._job_id})
+            row = cursor.fetchone()
+        if is_borrowed and connection in get_idle_pooled_connections():
+            connection.close()
+        if row is None:
+            raise TaskResultDoesNotExist(str(self._job_id))
+        state, queue, *visibility = row
+        if visibility and state not in FINISHED_STATES:
+            self._raise_if_transaction_prevents_waiting(*visibility)
+        return state, queue
+
+    def _raise_if_transaction_prevents_waiting(self, is_uncommitted: bool, is_read_committed: bool) -> None:
+        if is_uncommitted and in_test_transaction(connections[self._using]):
+            raise RuntimeError(
+                f"Cannot wait for job {self._job_id}: it was enqueued in the test case's own transaction, so workers"
+                " cannot see it. Run it with django_pgqueue.testing.run_jobs(), or use TransactionTestCase and a"
+                " worker."
+            )
+        if is_uncommitted:
+            raise RuntimeError(
+                f"Cannot wait for job {self._job_id}: it was enqueued or changed in this transaction on"
+                f" {self._using!r}, so workers cannot see it yet. Call wait() after the transaction.atomic() block."
+            )
+        if not is_read_committed:
+            raise RuntimeError(
+                f"Cannot wait for job {self._job_id}: the transaction on {self._using!r} does not use READ COMMITTED,"
+                " so it would never see the job finish. Call wait() outside the transaction."
+            )
+
+
+def _timeout_to_seconds(timeout: timedelta | float | None) -> float:
+    if timeout is None:
+        return math.inf
+    if isinstance(timeout, timedelta):
+        return timeout.total_seconds()
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or math.isnan(timeout):
+        raise TypeError(f"timeout must be a timedelta, a number of seconds or None, not {timeout!r}")
+    return float(timeout)
