@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Any
 
 from django.http import HttpRequest
-
-if TYPE_CHECKING:
-    from .job_list import JobChangeList
 
 
 @dataclass(slots=True)
@@ -17,12 +14,12 @@ class PageState:
 
     Attributes:
         database: The alias of the database that the page shows, or None if the queue has only one.
-        job_list: The job list, once it is loaded. Django does not pass the change list to actions.
+        job_list: The `JobChangeList`, once it is loaded. Django does not pass the change list to actions.
         filter_values: The choices of each `RecentValuesFilter`, by parameter name.
     """
 
     database: str | None = None
-    job_list: JobChangeList | None = None
+    job_list: Any = None
     filter_values: dict[str | None, list[str]] = field(default_factory=dict)
 
 

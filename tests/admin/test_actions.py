@@ -13,7 +13,7 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.test import Client
 
-from django_pgqueue.admin import actions
+from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Event, Job
 from tests.admin.helpers import get_form_data, get_page_text
 

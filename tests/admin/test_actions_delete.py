@@ -124,7 +124,7 @@ def test_deletion_stops_at_the_time_limit(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_pgqueue.operations.jobs.DELETE_BATCH_SIZE", 1)
-    monkeypatch.setattr("django_pgqueue.admin.actions.REQUEST_TIME_LIMIT", timedelta(0))
+    monkeypatch.setattr("django_pgqueue.admin.jobs.actions.REQUEST_TIME_LIMIT", timedelta(0))
     assert run_action(superuser_client, "delete_selected", make_job(), make_job(), post="yes") == [
         "1 job deleted.",
         "1 job not deleted: not processed within the time limit; run the action again.",

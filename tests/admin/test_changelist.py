@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin.job_list import JobChangeList
+from django_pgqueue.admin.jobs.job_list import JobChangeList
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text

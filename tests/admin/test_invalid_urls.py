@@ -8,7 +8,7 @@ import pytest
 from django.contrib import admin
 from django.test import Client
 
-from django_pgqueue.admin import actions
+from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 
 BASE = "/admin/django_pgqueue/"

@@ -12,7 +12,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import job_detail
+from django_pgqueue.admin.jobs import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from tests.admin.helpers import get_data_queries, get_page_text
 

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin import search
+from django_pgqueue.admin.jobs import search
 from django_pgqueue.models import Job
 from tests.admin.conftest import JOBS
 

@@ -12,7 +12,8 @@ from django.db.models.expressions import RawSQL
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.admin import JobAdmin, search
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.admin.jobs import search
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring import arguments, counts
 from django_pgqueue.redaction import REDACTED, redact_secrets

@@ -17,7 +17,8 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import task
-from django_pgqueue.admin import JobAdmin, failures, job_list
+from django_pgqueue.admin import JobAdmin, failures
+from django_pgqueue.admin.jobs import job_list
 from django_pgqueue.models import Failure, Job, Schedule
 from django_pgqueue.redaction import REDACTED
 from tests.admin.conftest import JOBS

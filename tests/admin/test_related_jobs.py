@@ -12,8 +12,8 @@ from django.core.management import call_command
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.admin.jobs import JobAdmin
-from django_pgqueue.admin.search import JobSearch
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.admin.jobs.search import JobSearch
 from django_pgqueue.constants import FailureKind
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin import JobAdmin, search
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.admin.jobs import search
 from django_pgqueue.models import Job
 from tests.admin.conftest import JOBS
 from tests.admin.test_job_list import payload

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from django_pgqueue.admin import JobAdmin, job_list
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.admin.jobs import job_list
 from django_pgqueue.models import Job
 from django_pgqueue.models.payloads import HideSensitiveArguments
 from django_pgqueue.redaction import REDACTED, hide_sensitive_arguments

@@ -56,7 +56,7 @@ def test_links_to_filtered_jobs_keep_the_database(admin_client):
 
 
 def test_incomplete_search_suggests_a_command_for_its_database(admin_client, monkeypatch):
-    monkeypatch.setattr("django_pgqueue.admin.search.monotonic", iter([0, 3600]).__next__)
+    monkeypatch.setattr("django_pgqueue.admin.jobs.search.monotonic", iter([0, 3600]).__next__)
     job = Job.objects.using("other").create(task="t", headers={"tenant": 4})
     page = admin_client.get(f"{APP}job/?database=other&q=tenant=4")
     assert run_shown_command(page) == [job.pk] and BROADER not in page.text

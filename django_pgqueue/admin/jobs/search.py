@@ -24,22 +24,22 @@ from django.db.models.functions import Concat
 from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
 
-from ..constants import PARENT_JOB_HEADER, UNFINISHED_STATES, State, parse_row_id
-from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import get_sqlstate
-from ..db.routing import format_command
-from ..models import Failure, Job
-from ..monitoring.arguments import (
+from ...constants import PARENT_JOB_HEADER, UNFINISHED_STATES, State, parse_row_id
+from ...db.connections import atomic_with_statement_timeout
+from ...db.errors import get_sqlstate
+from ...db.routing import format_command
+from ...models import Failure, Job
+from ...monitoring.arguments import (
     JobValueReader,
     NameValueFilter,
     NameValueMatcher,
     StoredJob,
     iter_stored_jobs,
 )
-from ..monitoring.counts import MAX_COUNT
-from ..redaction import REDACTED
-from .arguments import format_arguments
-from .filters import StateFilter
+from ...monitoring.counts import MAX_COUNT
+from ...redaction import REDACTED
+from ..arguments import format_arguments
+from ..filters import StateFilter
 
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
 MAX_ROWS_PER_STATEMENT = 50_000

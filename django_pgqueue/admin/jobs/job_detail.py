@@ -19,28 +19,29 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
-from ..constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
-from ..db.routing import get_queue_database
-from ..db.sql import HOLDS_UNIQUE_KEY, fetch_all
-from ..formatting import format_duration, format_number
-from ..models import Job
-from ..models.payloads import HideSensitiveArguments
-from ..monitoring.arguments import JobValueReader
-from ..monitoring.explain import JobHistory, get_dependents, get_job_history
-from ..monitoring.history import (
+from ...constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
+from ...db.routing import get_queue_database
+from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
+from ...formatting import format_duration, format_number
+from ...models import Job
+from ...models.payloads import HideSensitiveArguments
+from ...monitoring.arguments import JobValueReader
+from ...monitoring.explain import JobHistory, get_dependents, get_job_history
+from ...monitoring.history import (
     MAX_HISTORY_ROWS,
     AttemptRecord,
     AttemptStatus,
     fetch_job_with_history_fields,
     format_timestamp,
 )
-from ..monitoring.workflows import StageProgress, get_workflow_progress
-from . import actions, display
-from .arguments import JsonTextIfShort, format_value
-from .display import EMPTY_VALUE, admin_url, render_link, truncate
+from ...monitoring.workflows import StageProgress, get_workflow_progress
+from .. import display
+from ..arguments import JsonTextIfShort, format_value
+from ..display import EMPTY_VALUE, admin_url, render_link, truncate
+from . import actions
 
 if TYPE_CHECKING:
-    from .rows import JobRow
+    from ..rows import JobRow
 
 # JSON up to this size is displayed, possibly truncated. Larger values can only be downloaded.
 MAX_DISPLAY_BYTES = 1024 * 1024

@@ -18,7 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import (
+from ...constants import (
     EXTERNAL_ID_HEADER,
     UNFINISHED_STATES,
     WAITING_STATES,
@@ -26,22 +26,22 @@ from ..constants import (
     State,
     parse_row_id,
 )
-from ..formatting import format_number
-from ..models import Failure, Job
-from ..monitoring.arguments import JobValueReader
-from ..monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
-from . import display, timeouts
-from .arguments import format_listed_arguments
-from .changelist import BoundedChangeList
-from .confirmation import encode_listed_jobs, get_confirmed_job_ids
-from .filters import BEFORE_PARAM, ChoiceFilter, RecentValuesFilter, StateFilter
+from ...formatting import format_number
+from ...models import Failure, Job
+from ...monitoring.arguments import JobValueReader
+from ...monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
+from .. import display, timeouts
+from ..arguments import format_listed_arguments
+from ..changelist import BoundedChangeList
+from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
+from ..filters import BEFORE_PARAM, ChoiceFilter, RecentValuesFilter, StateFilter
+from ..page_state import get_page_state
 from .job_detail import find_jobs_by_unique_key
-from .page_state import get_page_state
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
 
 if TYPE_CHECKING:
-    from .jobs import JobAdmin
-    from .rows import JobRow
+    from ..rows import JobRow
+    from .model_admin import JobAdmin
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000

@@ -17,20 +17,18 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import FINISHED_STATES, parse_row_id
-from ..db.routing import get_queue_database
-from ..formatting import clamp_datetime_for_display
-from ..models import Job, Rejection, Worker
-from ..models.querysets import LIST_ANNOTATIONS, count_subquery
-from ..monitoring.counts import CappedCount, count_rows, give_up_on_slow_count
-from ..monitoring.history import LastArrayItem
-from . import actions as admin_actions
-from . import display, job_detail, job_list
-from .arguments import build_listed_payload_expression
-from .base import ReadOnlyAdmin
-from .confirmation import get_confirmed_job_ids, is_action_confirmed, is_select_all_requested
-from .enqueue import enqueue_view
-from .filters import (
+from ...constants import FINISHED_STATES, parse_row_id
+from ...db.routing import get_queue_database
+from ...formatting import clamp_datetime_for_display
+from ...models import Job, Rejection, Worker
+from ...models.querysets import LIST_ANNOTATIONS, count_subquery
+from ...monitoring.counts import CappedCount, count_rows, give_up_on_slow_count
+from ...monitoring.history import LastArrayItem
+from .. import display
+from ..arguments import build_listed_payload_expression
+from ..base import ReadOnlyAdmin
+from ..confirmation import get_confirmed_job_ids, is_action_confirmed, is_select_all_requested
+from ..filters import (
     BlockingLimitFilter,
     ClaimedMoreThanOnceFilter,
     JobAgeFilter,
@@ -42,11 +40,14 @@ from .filters import (
     StateFilter,
     TaskFilter,
 )
+from ..queues import JOB_QUEUE_IS_PAUSED
+from . import actions as admin_actions
+from . import job_detail, job_list
+from .enqueue import enqueue_view
 from .job_detail import unique_key
-from .queues import JOB_QUEUE_IS_PAUSED
 
 if TYPE_CHECKING:
-    from .rows import JobRow
+    from ..rows import JobRow
 
 RECENT_PERIOD = timedelta(hours=24)
 REJECTED_COMPLETIONS_COLUMN = job_list.add_mobile_label_to_column(display.rejected_completions)

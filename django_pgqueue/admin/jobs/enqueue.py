@@ -17,21 +17,21 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from ..compat import Task, get_signature
-from ..models import Job
-from ..operations.enqueue import (
+from ...compat import Task, get_signature
+from ...models import Job
+from ...operations.enqueue import (
     CannotEnqueue,
     EnqueueResult,
     enqueue_task,
     find_task_to_enqueue,
     parse_json_arguments,
 )
-from ..redaction import REDACTED
-from ..tasks.arguments import POSITIONAL_KINDS, get_task_signature
-from .databases import add_database_to_url, get_page_database
+from ...redaction import REDACTED
+from ...tasks.arguments import POSITIONAL_KINDS, get_task_signature
+from ..databases import add_database_to_url, get_page_database
 
 if TYPE_CHECKING:
-    from .jobs import JobAdmin
+    from .model_admin import JobAdmin
 
 _TEXTAREA_ATTRS = {"dir": "ltr", "spellcheck": "false", "autocomplete": "off"}
 

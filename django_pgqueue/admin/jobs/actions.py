@@ -25,30 +25,30 @@ from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpR
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext, ngettext_lazy
 
-from ..constants import FINISHED_STATES, WAITING_STATES, parse_row_id
-from ..db.routing import get_queue_database
-from ..formatting import format_number
-from ..models import Job
-from ..operations import transitions
-from ..operations.base import (
+from ...constants import FINISHED_STATES, WAITING_STATES, parse_row_id
+from ...db.routing import get_queue_database
+from ...formatting import format_number
+from ...models import Job
+from ...operations import transitions
+from ...operations.base import (
     JOB_NOT_FOUND,
     OperationResult,
     build_job_unchanged_result,
     format_job_ids,
     limit_reasons,
 )
-from ..operations.jobs import JOB_RUNNING, delete_in_batches, refuse_deletion
-from ..operations.selection import SelectedJob, read_queryset
-from ..operations.transitions import JobOperation, apply_operation_in_batches
-from . import confirmation, display
-from .page_state import get_page_state
+from ...operations.jobs import JOB_RUNNING, delete_in_batches, refuse_deletion
+from ...operations.selection import SelectedJob, read_queryset
+from ...operations.transitions import JobOperation, apply_operation_in_batches
+from .. import confirmation, display
+from ..page_state import get_page_state
 
 if TYPE_CHECKING:
     from django_stubs_ext import StrOrPromise
 
-    from .base import ReadOnlyAdmin
+    from ..base import ReadOnlyAdmin
     from .job_list import JobChangeList
-    from .jobs import JobAdmin
+    from .model_admin import JobAdmin
 
 # Web servers commonly time out after 30 seconds. Stop earlier and report the unprocessed jobs.
 REQUEST_TIME_LIMIT = timedelta(seconds=20)
@@ -330,7 +330,7 @@ def _confirm_and_perform_job_action(
 
 def get_job_list(request: HttpRequest) -> JobChangeList:
     """Return the `JobChangeList` from which the user chose an action."""
-    job_list = get_page_state(request).job_list
+    job_list: JobChangeList | None = get_page_state(request).job_list
     assert job_list is not None  # Django loads the list before it runs an action.
     return job_list
 
@@ -373,7 +373,7 @@ def read_selected_jobs(request: HttpRequest, ids: Sequence[int]) -> list[Selecte
     jobs = [shown_by_id.get(job.id, job) for job in current]
     if (generation := parse_row_id(request.POST.get("seen_generation", ""))) is not None:
         return [job._replace(generation=generation) for job in jobs]
-    job_list = get_page_state(request).job_list
+    job_list: JobChangeList | None = get_page_state(request).job_list
     if "was_finished" in request.GET or (job_list and job_list.state in FINISHED_STATES):
         return [job._replace(was_finished=True) for job in jobs]
     return jobs
