@@ -375,8 +375,7 @@ class PgQueueBackend(BaseTaskBackend):
         return stages
 
     def _get_compatible_backend(self, task: Task, relation: str) -> PgQueueBackend:
-        """Return a task's backend, raising InvalidTask unless it has the same class and database as this
-        backend.
+        """Return a task's backend, or raise InvalidTask if its class or database differs from this one's.
 
         The task is validated too. `relation` is a phrase for the error message, such as "in a workflow with".
         """

@@ -82,9 +82,7 @@ class MetricsView(View):
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """Return the metrics, a 401 response if unauthorized, or a 503 response if the only database is
-        unavailable.
-        """
+        """Return the metrics, a 401 if unauthorized, or a 503 if the only database is unavailable."""
         if not self._is_authorized(request):
             text = "Send the token (Authorization: Bearer …), or log in as a staff user who can view jobs.\n"
             return HttpResponse(

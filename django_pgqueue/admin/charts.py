@@ -146,9 +146,7 @@ class PeriodAxis:
     def build_columns(
         self, series: Sequence[ChartSeries], values: ValuesByColumn, format_value: Callable[[float], str]
     ) -> list[ChartColumn]:
-        """Return a `ChartColumn` for each time interval, with values formatted for tooltips and the data
-        table.
-        """
+        """Return a `ChartColumn` for each time interval, with values formatted for tooltips and the table."""
         return [
             ChartColumn(
                 since=start, values=list(zip(series, map(format_value, values.get(index, ())), strict=False))

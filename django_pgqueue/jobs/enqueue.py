@@ -159,9 +159,7 @@ _NO_OPTIONS = (None,) * (len(EnqueueRequest._fields) - _FIRST_OPTIONAL_FIELD)
 
 
 class EnqueuedJob(NamedTuple):
-    """The result of enqueueing a job. `existing` is true if an unfinished job already had the same unique
-    key.
-    """
+    """The result of enqueueing a job. `existing` is true if an unfinished job already had its unique key."""
 
     job_id: int
     state: str

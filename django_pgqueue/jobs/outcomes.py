@@ -114,9 +114,7 @@ class AttemptOutcome(NamedTuple):
         kind: FailureKind = FailureKind.ERROR,
         cause: BaseException | None = None,
     ) -> AttemptOutcome:
-        """Return the outcome of a failed attempt. The job is retried after `delay`, or never if `delay` is
-        None.
-        """
+        """Return a failed attempt's outcome. The job is retried after `delay`, or never if that is None."""
         if kind == FailureKind.CANCELLED:
             state = State.CANCELLED
         elif delay is None:
@@ -159,9 +157,7 @@ class AttemptOutcome(NamedTuple):
     def postponed(
         cls, lease: Lease, delay: timedelta, note: str, event: EventKind = EventKind.RELEASED
     ) -> AttemptOutcome:
-        """Return an outcome that reschedules the job without using up an attempt, and records `note` as the
-        reason.
-        """
+        """Return an outcome that reschedules the job without using up an attempt. `note` is the reason."""
         return cls.snoozed(lease, delay)._replace(event=event, note=note)
 
     @classmethod

@@ -94,9 +94,7 @@ class RejectedWrite:
 
     @property
     def generation(self) -> int:
-        """The number of the claim (1 for the job's first claim) under which the worker tried to update the
-        job.
-        """
+        """The generation under which the worker tried to update the job."""
         return self.lease.generation
 
     @property

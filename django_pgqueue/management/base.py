@@ -172,9 +172,7 @@ def parse_integer(option: str, text: str | int, bound: IntegerRange) -> int:
 
 
 def parse_seconds(option: str, text: str | float, bound: DurationRange) -> timedelta:
-    """Parse a command-line option as a duration in seconds. Raise CommandError if it is invalid or out of
-    range.
-    """
+    """Parse an option as a duration in seconds. Raise CommandError if it is invalid or out of range."""
     minimum, maximum = bound.minimum.total_seconds(), bound.maximum.total_seconds()
     try:
         number = float(text)

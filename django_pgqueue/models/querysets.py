@@ -156,9 +156,7 @@ class RejectionQuerySet(QuerySet[Any]):
     """Filters for records of writes that were rejected because the worker had lost the job's lease."""
 
     def completions(self) -> Self:
-        """Return the records of workers that tried to report a job's success or failure after losing the
-        lease.
-        """
+        """Return the records of successes and failures that workers reported after losing the lease."""
         return self.filter(action__in=(JobWriteKind.COMPLETE, JobWriteKind.FAIL))
 
     def for_job_in_outer_query(self) -> Self:

@@ -230,8 +230,7 @@ class LastArrayItems(Func):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobHistoryRecords:
-    """The database records from which a job's history is built: workers, failures, rejected writes and
-    events.
+    """The records from which a job's history is built: workers, failures, rejected writes and events.
 
     Each list has the latest `MAX_HISTORY_ROWS` items, oldest first, or is empty if the user may not view it.
     `has_more` names the lists that were truncated.

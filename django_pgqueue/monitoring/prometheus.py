@@ -107,9 +107,7 @@ class QueueMetrics(Collector):
         self._overview = overview
 
     def collect(self) -> Iterator[Metric]:
-        """Yield Prometheus gauges for queues, workers, health problems and the oldest PostgreSQL snapshot's
-        age.
-        """
+        """Yield gauges for queues, workers, health problems and the age of PostgreSQL's oldest snapshot."""
         overview = self._overview
         yield from _build_queue_status_gauges(overview.queues)
         yield from _build_job_age_gauges(overview.queues)

@@ -323,9 +323,7 @@ class BlockedJobScanner:
     found_capacity: bool = False  # Refers to the latest page.
 
     def run_once(self) -> int:
-        """Check the next batch of concurrency or rate limits, and return how many could run a blocked job
-        now.
-        """
+        """Check the next batch of limits, and return how many of them could run a blocked job now."""
         self.found_capacity = False
         keys = self.fetch_next_limit_keys()
         if not keys:
@@ -349,9 +347,7 @@ class BlockedJobScanner:
         return keys
 
     def get_seconds_until_next_run(self) -> float | None:
-        """Return the seconds until the next batch of limits should be checked, or None if all have been
-        checked.
-        """
+        """Return the seconds until the next batch of limits is due, or None if all have been checked."""
         if not self.after:
             return None
         return PAUSE_SECONDS if self.found_capacity else FULL_PAUSE_SECONDS

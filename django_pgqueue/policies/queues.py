@@ -201,9 +201,7 @@ def get_queue_capacity(name: str, concurrency: int, *, using: str) -> int:
 
 
 def get_queues_at_concurrency_limit(names: Collection[str], *, using: str) -> set[str]:
-    """Return the given queues that are at their concurrency limit, omitting queues locked by a concurrent
-    claim.
-    """
+    """Return the given queues that are at their concurrency limit, except those locked by another claim."""
     with transaction.atomic(using=using, savepoint=False):
         limits = lock_limited_queues(sorted(names), using=using)
         return {name for name, limit in limits.items() if get_queue_capacity(name, limit, using=using) <= 0}

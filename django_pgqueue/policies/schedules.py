@@ -200,9 +200,7 @@ class Scheduler:
         return [DueSchedule(*row) for row in fetch_all(DUE_SCHEDULES, params, self.using)]
 
     def _try_plan_schedule(self, schedule: DueSchedule, now: datetime) -> SchedulePlan | None:
-        """Work out which jobs a due schedule needs. On failure, save the error on the schedule and return
-        None.
-        """
+        """Work out which jobs a due schedule needs, or save the error on the schedule and return None."""
         try:
             return plan_schedule(schedule, now)
         except InvalidSchedule as error:

@@ -485,9 +485,7 @@ class StuckWorkflowScanner:
     errors: StepErrorHandler = field(default_factory=lambda: StepErrorHandler(_UPDATE_DEPENDENTS))
 
     def run_once(self) -> int:
-        """Unblock or cancel one batch of workflow jobs whose prerequisites have finished, and return the
-        count.
-        """
+        """Unblock or cancel one batch of jobs whose prerequisites have finished, and return the count."""
         rows = fetch_all(WAITING_DEPENDENTS, {"after": self.after, "limit": self.page_size}, self.using)
         self.after = rows[-1][0] if len(rows) == self.page_size else 0
         unblockable_ids = [child for child, prerequisite_id, _ in rows if prerequisite_id is None]
@@ -515,9 +513,7 @@ class StuckWorkflowScanner:
         return count
 
     def scan_all(self) -> int:
-        """Unblock or cancel all remaining workflow jobs whose prerequisites have finished, and return the
-        count.
-        """
+        """Unblock or cancel all remaining jobs whose prerequisites have finished, and return the count."""
         count = self.run_once()
         while self.after:
             count += self.run_once()
@@ -604,8 +600,7 @@ class DependencyResolver:
         self._on_blocked(result.keys)
 
     def record_saved_outcomes(self, results: Sequence[OutcomeSaveResult]) -> None:
-        """Remember which jobs have finished, so that the jobs waiting for them are unblocked or cancelled
-        later.
+        """Remember which jobs have finished, so that their dependents are unblocked or cancelled later.
 
         Jobs that the worker has just marked as done are left out, because their dependents were checked at
         that time.

@@ -165,9 +165,7 @@ class ScheduleDeclaration:
         }
 
     def get_fields_changed_since(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Return the schedule's fields that have changed in code since `previous`, the last saved
-        declaration.
-        """
+        """Return the fields that have changed in code since `previous`, the last saved declaration."""
         return {
             name: value for name, value in self.field_values.items() if (previous or {}).get(name) != value
         }

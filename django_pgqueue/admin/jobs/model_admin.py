@@ -205,9 +205,7 @@ class JobAdmin(ReadOnlyAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the job list, with a count of the results recently rejected because a worker had lost its
-        lease.
-        """
+        """Show the job list, with a count of the results recently rejected because of a lost lease."""
         extra: dict[str, Any] = {"title": capfirst(self.opts.verbose_name_plural)}
         if display.current_user_can_view("rejection"):
             extra |= {
