@@ -10,7 +10,7 @@ class LeaseLost(Exception):
 
     Args:
         job_id: The job's ID.
-        generation: The value of the job's claim counter when this worker claimed the job.
+        generation: The job's generation when this worker claimed the job.
         verdict: The reason why the worker no longer owns the job, if known.
     """
 

@@ -148,7 +148,7 @@ def row_id(row: Model) -> str:
 
 @admin.display(description=gettext_lazy("generation"), ordering="-generation")
 def generation(row: Job | Event | Failure | Rejection) -> str:
-    """Show the generation, a counter that increases each time the job is claimed."""
+    """Show the row's generation."""
     return str(row.generation)
 
 

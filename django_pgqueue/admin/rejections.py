@@ -34,7 +34,7 @@ def rejected_write_type(rejection: Rejection) -> str:
 def fencing_token(rejection: Rejection) -> str:
     """Show the rejected worker's fencing token next to the job's token at the time of the rejection.
 
-    The token is the job's claim counter, so a higher current value means that the job was claimed again.
+    The token is the job's generation, so a higher current value means that the job was claimed again.
     """
     if rejection.current_generation is None:
         return str(rejection.generation)

@@ -2,7 +2,7 @@
 
 The worker and the test helpers both claim through `claim()`. Its caller, `policies.queues`,
 applies queue pauses and queue concurrency. A claim locks rows with `FOR UPDATE SKIP LOCKED` and increments
-each job's generation (its claim counter), so that later writes from a previous owner are rejected (`jobs.fence`).
+each job's generation, so that later writes from a previous owner are rejected (`jobs.fence`).
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def claim(
     lease: timedelta = LEASE.default,
     using: str | None = None,
 ) -> list[Lease]:
-    """Lease ready jobs to a worker and increment each job's generation (its claim counter).
+    """Lease ready jobs to a worker and increment each job's generation.
 
     Args:
         worker: The ID of the claiming worker.

@@ -28,7 +28,7 @@ class Lease(NamedTuple):
 
     Attributes:
         job_id: The job's ID.
-        generation: The job's claim counter at this claim. Writes with an outdated value are rejected.
+        generation: The job's generation at this claim. Writes with an outdated value are rejected.
         claimed: The time of this claim on the database clock, in microseconds since 1970.
         attempt: The attempt number, starting at 1.
         max_attempts: The maximum number of attempts.

@@ -53,7 +53,7 @@ class JobSnapshot(NamedTuple):
     Attributes:
         claimed: The time of the job's latest claim, in epoch microseconds.
         failure_kind: The kind of failure recorded for the writer's claim, if any.
-        claimed_by: The worker that claimed the writer's generation (claim number), or None if unknown.
+        claimed_by: The worker that claimed the writer's generation, or None if unknown.
         was_retried: Whether an operator retried the job after it was done in the writer's generation.
     """
 
@@ -99,7 +99,7 @@ class RejectedWrite:
 
     @property
     def key(self) -> LeaseKey:
-        """The (job ID, claim number, claim time) tuple that identifies the worker's lost lease."""
+        """The (job ID, generation, claim time) tuple that identifies the worker's lost lease."""
         return self.lease.key
 
     @property

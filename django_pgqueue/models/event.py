@@ -16,7 +16,7 @@ class Event(models.Model):
 
     Attributes:
         job_id: The job's ID. It is not a foreign key, so the event remains after the job is deleted.
-        generation: The job's generation (its claim counter) at the time of the event.
+        generation: The job's generation at the time of the event.
         actor: The worker or user that made the change.
         previous_state: The job's state before an operation, such as a retry or a cancellation, changed the
             job. Empty for all other events.

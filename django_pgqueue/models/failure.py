@@ -17,7 +17,7 @@ class Failure(models.Model):
     """A failed attempt of a job, with the reason and any traceback.
 
     Attributes:
-        generation: The value of the job's claim counter during the attempt.
+        generation: The job's generation during the attempt.
         claimed_at: When the job was claimed for the attempt.
         lease_expired_at: When the lease expired, if `kind` is `lease_expired`. `created_at` is the later time
             at which a worker found the expired lease.

@@ -18,7 +18,7 @@ class Rejection(models.Model):
 
     Attributes:
         job_id: The job's ID. It is not a foreign key, so the rejection remains after the job is deleted.
-        generation: The value of the job's claim counter when this worker claimed the job.
+        generation: The job's generation when this worker claimed the job.
         claimed_at: When the worker claimed the job. It identifies the claim if a failover reuses a generation.
         late_by: The time between the loss of the lease and the write, if known.
         action: The kind of write.

@@ -208,7 +208,7 @@ def revoke_lease(
 
     Args:
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
-        generation: The job's generation (its claim counter) when you read the job. If the job has been
+        generation: The job's generation when you read the job. If the job has been
             claimed again since then, it is left unchanged. Required for a single job, and not allowed for an
             iterable or a queryset. There, each `Job` instance supplies its own generation. For IDs, results and
             querysets, this function reads the generations first, and skips the jobs that are claimed again.

@@ -23,7 +23,7 @@ FETCH_SIZE = 10_000
 
 
 class SelectedJob(NamedTuple):
-    """A job's ID, its generation (claim counter) when it was selected, and whether it had finished by then."""
+    """A job's ID, its generation when it was selected, and whether it had finished by then."""
 
     id: int
     generation: int

@@ -76,7 +76,7 @@ class JobOperation:
     """A change that an operator can make to jobs, such as cancelling or retrying them.
 
     Holds the SQL statement, its parameters, and the job states in which the change is allowed. In the methods,
-    `generations` maps each job ID to the job's generation (its claim counter) when it was selected.
+    `generations` maps each job ID to the job's generation when it was selected.
     """
 
     statement: str
@@ -500,8 +500,8 @@ def apply_operation_to_job(
 ) -> OperationResult:
     """Apply an operation, such as cancel or retry, to one job and return the result.
 
-    Wait up to LOCK_WAIT for the job's row lock. If `generation` (the job's claim counter) is
-    given, a retry or lease revocation is rejected when the job has been claimed again since.
+    Wait up to LOCK_WAIT for the job's row lock. If `generation` is given, a retry or lease revocation is
+    rejected when the job has been claimed again since.
     """
     using = get_queue_database(using)
     generations = {job_id: generation}

@@ -151,7 +151,7 @@ def test_ordinary_claim_skips_jobs_with_expired_leases():
     assert len(reclaim.reclaim(worker="B")) == 1
 
 
-def test_job_whose_claim_counter_is_at_maximum_is_not_claimed():
+def test_job_whose_generation_is_at_maximum_is_not_claimed():
     last = new_job(priority=100, generation=MAX_GENERATION)
     last_but_one = new_job(priority=100, generation=MAX_GENERATION - 1)
     usual = new_job()
@@ -189,7 +189,7 @@ def test_attempt_counter_does_not_overflow():
     assert row(edge).state == "failed"
 
 
-def test_job_ids_and_claim_counters_can_exceed_32_bits():
+def test_job_ids_and_generations_can_exceed_32_bits():
     job_id = new_job(id=2**31 + 5, generation=2**40)
     lease = claim_one()
     assert (lease.job_id, lease.generation) == (job_id, 2**40 + 1)
@@ -265,7 +265,7 @@ def test_extreme_column_values_do_not_block_other_jobs() -> None:
 
 
 @pytest.mark.django_db
-def test_job_ids_and_claim_counters_are_64_bits_wide() -> None:
+def test_job_ids_and_generations_are_64_bits_wide() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name FROM information_schema.columns"

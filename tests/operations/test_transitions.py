@@ -192,7 +192,7 @@ def test_actor_name_is_sanitized_and_truncated(name):
     assert actor == name[:MAX_ACTOR].replace("\x00", "\u2400").replace("\ud800", "\ufffd")
 
 
-def test_retry_resets_attempts_but_keeps_claim_counter_and_history():
+def test_retry_resets_attempts_but_keeps_generation_and_history():
     """Resetting the generation would make a stale worker's fencing token valid again."""
     job_id = new_job(max_attempts=2)
     old = claim_one("A")

@@ -95,7 +95,7 @@ def test_claim_updates_only_the_requested_number_of_jobs():
     assert Job.objects.filter(state="ready", generation=0, attempts=0).count() == 4
 
 
-def test_claim_sets_claim_counter_lease_deadline_and_worker():
+def test_claim_sets_generation_lease_deadline_and_worker():
     job_id = new_job()
     before = database_now()
     lease = claim_one("A", lease=timedelta(seconds=45))

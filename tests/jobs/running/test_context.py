@@ -24,7 +24,7 @@ def get_idempotency_key(lease):
     return build_job_context(lease).idempotency_key
 
 
-def test_context_exposes_job_id_claim_counter_and_attempt_number():
+def test_context_exposes_job_id_generation_and_attempt_number():
     job_id = new_job()
     first = build_job_context(claim_one())
     assert (first.job_id, first.generation, first.attempt) == (job_id, 1, 1)
