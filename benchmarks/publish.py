@@ -171,22 +171,34 @@ def render_overhead(results: Results) -> str:
     return render_table(("ORM job", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
-def render_costs(results: Results) -> str:
-    complete = median(results.ratios("overhead/complete", "overhead/atomic"))
-    at_most_once = median(results.ratios("overhead/at most once", "overhead/insert"))
-    lines = [
-        f"- With `--concurrency 1`, the ORM job in `complete()` ran at {complete:.2f} of the rate of the same write in "
-        f"`atomic()`. With `max_attempts=1`, it ran at {at_most_once:.2f} of its usual rate. "
-        "A network adds to both costs."
-    ]
-    if "memory/celery/pss" in results.samples:
-        sizes = {name: format_median(results, f"memory/{name}/pss") for name in WORKERS}
-        lines.append(
-            f"- In a large Celery project, a new worker with `--concurrency 4` used {sizes['preload']} with "
-            f"`--preload`, the default for Celery projects on Linux, and {sizes['no-preload']} without it. "
-            f"Celery's worker used {sizes['celery']}."
-        )
-    return "\n".join(lines)
+def render_readme(results: Results) -> str:
+    def format_ratio(name: str, baseline: str) -> str:
+        return f"{median(results.ratios(name, baseline)):.2f}"
+
+    def format_celery_ratio(case: str) -> str:
+        return format_ratio(f"celery/celery-pgqueue/{case}", f"celery/celery/{case}")
+
+    pick_up = {name: format_median(results, f"latency/{name}/defaults/p50") for name in ("pgqueue", "celery")}
+    neighbor = {
+        name: format_median(results, f"workloads/neighbor/{name}") for name in WORKLOAD_CASES["neighbor"]
+    }
+    return (
+        f"Measured on one machine ({results.facts['CPU']}). By default, django_pgqueue runs four threads and keeps "
+        "their connections open, whereas most others reconnect for each job. *Tuned* means persistent connections "
+        f"and each queue's own worker options (ours: {results.facts['pgqueue tuning']}). Where we are behind:\n\n"
+        f"- **Pick-up.** With default options, an idle worker started a job in {pick_up['pgqueue']}, and Celery with "
+        f"Redis in {pick_up['celery']}.\n"
+        "- **Very short Celery tasks.** With `--concurrency 2` and persistent connections, they ran at "
+        f"{format_celery_ratio('acks_late=False')} of their rate on Redis, or "
+        f"{format_celery_ratio('acks_late=True')} with `acks_late`. With a Redis result backend, the ratios were "
+        f"{format_celery_ratio('acks_late=False/results')} and {format_celery_ratio('acks_late=True/results')}.\n"
+        "- **Queries beside a job that computes.** With four slots and persistent connections, 20 queries took "
+        f"{neighbor['pgqueue']} in our threads, {neighbor['pgqueue-processes']} with `--pool processes`, and "
+        f"{neighbor['celery']} in Celery's processes.\n\n"
+        "The chart's job uses neither `complete()` nor `max_attempts=1`. With `--concurrency 1`, they reduced its "
+        f"rate to {format_ratio('overhead/complete', 'overhead/insert')} and "
+        f"{format_ratio('overhead/at most once', 'overhead/insert')} of the plain job's."
+    )
 
 
 def render_memory(results: Results) -> str:
@@ -225,7 +237,7 @@ SECTIONS = {
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
-    "costs": render_costs,
+    "readme": render_readme,
     "memory": render_memory,
     "rate-limits": render_rate_limits,
     "server": render_server,

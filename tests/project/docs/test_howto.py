@@ -22,7 +22,7 @@ from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
-from testproject.shop.models import Receipt
+from testproject.shop.models import Order, Receipt
 from tests.support.tools import claim_one
 from tests.worker.batches import run_worker
 
@@ -43,10 +43,14 @@ def create_job(**fields) -> Job:
     return Job.objects.create(task="shop.tasks.send_receipt", payload={"args": [1], "kwargs": {}}, **fields)
 
 
-def test_readme_example_creates_exactly_one_receipt(open_page) -> None:
+def test_readme_examples_greet_and_create_exactly_one_receipt(open_page, capsys) -> None:
     with open_page("README.md") as page:
         examples = page.run()
-        assert Receipt.objects.get().order == examples.order
+        assert "Hello, Ada!" in capsys.readouterr().out
+        order = Order.objects.create(number="1001", amount=20)
+        examples.create_receipt.enqueue(order.pk)
+        assert run_jobs().done
+        assert Receipt.objects.get().order == order
 
 
 def test_task_alias_example_runs_job_enqueued_under_old_import_path(open_page) -> None:
