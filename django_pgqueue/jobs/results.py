@@ -219,9 +219,7 @@ class JobError(TaskError):
 
     @property
     def exception_class(self) -> type[BaseException]:
-        """The exception class. Raises ImportError if its module is neither imported nor allowed by
-        TASK_MODULES.
-        """
+        """The exception class. Raises ImportError unless its module is imported or in TASK_MODULES."""
         outer_path, _, name = self.exception_class_path.rpartition(".")
         module_name, _, outer_name = outer_path.rpartition(".")
         outer = getattr(sys.modules.get(module_name), "__dict__", {}).get(outer_name)
