@@ -607,8 +607,8 @@ def _apply_operation_to_batch(
     """Apply an operation to pairs of job ID and generation, and yield the results of each transaction.
 
     Locked jobs get no result, and the caller tries them again later. SKIP LOCKED cannot skip a job whose
-    unique key another transaction is inserting. If such a job causes a lock timeout, the batch is split in
-    half repeatedly so that the other jobs can be changed.
+    unique key another transaction is inserting, or whose dependent is locked. After such a lock timeout, the batch
+    is split in half repeatedly so that the other jobs can be changed.
     """
 
     def apply_in_transaction(part: Sequence[tuple[int, int]]) -> Mapping[int, OperationResult]:
