@@ -20,6 +20,7 @@ from django.urls import get_script_prefix, set_script_prefix
 
 from ...compat import task_backends
 from ...conf import get_forced_script_prefix
+from ...exceptions import INTERRUPTIONS
 from ...jobs.running.claimed_job import ClaimedJob
 from ...log import log_extra, logger
 from ...tasks.registry import get_task_provider
@@ -70,14 +71,20 @@ class JobContexts:
         result = context.run(function)
         are_closed = context.run(_close_caches, job)
         # The client of an interrupted job may have an unread reply, which the next job would take for its own.
-        if not are_closed or (job.stop_reason is not None and job.started_at is not None):
-            del context
+        self._are_caches_stale = not are_closed or (
+            job.stop_reason is not None and job.started_at is not None
+        )
+        return result
+
+    def replace_stale_caches(self) -> None:
+        """Replace the caches if the last job was interrupted, or if one of them could not be closed."""
+        if self._are_caches_stale:
             discard_caches()
             self._prepare_contexts()
             gc.collect()
-        return result
 
     def _prepare_contexts(self) -> None:
+        self._are_caches_stale = False
         self._minimal = Context()
         self._minimal.run(self._settings.apply)
         for handler in (caches, task_backends):
@@ -93,6 +100,8 @@ def _close_caches(job: ClaimedJob) -> bool:
     for cache in caches.all(initialized_only=True):
         try:
             cache.close()
+        except INTERRUPTIONS:  # The job was terminated just as it finished.
+            raise
         except Exception:
             are_closed = False
             logger.exception(

@@ -92,7 +92,8 @@ def explain_all(work: Callable[[], Any], *, using: str, prepared: bool = False) 
         return plan
 
     def capture_plan(execute: Any, statement: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
-        if "django_pgqueue_" in statement and not statement.lstrip().startswith(("LOCK TABLE", "COPY")):
+        has_plan = not statement.lstrip().startswith(("LOCK TABLE", "COPY", "SET CONSTRAINTS"))
+        if "django_pgqueue_" in statement and has_plan:
             runs = [explain_and_roll_back(execute, statement, params, context) for _ in range(2)]
             plans.append((statement, min(runs, key=lambda plan: plan.buffers)))
         return execute(statement, params, many, context)

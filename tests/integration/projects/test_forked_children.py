@@ -247,6 +247,26 @@ def test_after_fork_hooks_run(run: Run, command: str) -> None:
     assert sorted(run(command, source, notes_per_task=2)) == ["['forked']"] * 3 + ["logged"] * 3
 
 
+def test_child_replaces_its_caches_after_a_soft_time_limit(run: Run) -> None:
+    source = """
+        from celery.exceptions import SoftTimeLimitExceeded
+        from django.core.cache import caches
+
+        app.conf.task_annotations = {"*": {"soft_time_limit": 2}}
+        clients = []
+
+        def probe(number):
+            clients.append(caches["default"])
+            try:
+                while number == 1:
+                    time.sleep(0.01)
+            except SoftTimeLimitExceeded:
+                pass
+            return clients.index(clients[-1])
+    """
+    assert run(f"{OURS} --max-tasks-per-child=9", source, count=4) == ["0", "0", "2", "2"]
+
+
 @both_workers
 def test_daemon_process_of_the_worker_outlives_its_children(run: Run, command: str) -> None:
     source = """
