@@ -139,7 +139,7 @@ def cancel_flood(operator: Operator) -> None:
     page.select_option("[name=action]", "cancel_jobs")
     operator.click(page.locator("[name=index]"))
     (text,) = operator.read(".pgqueue-confirmation")
-    assert f"Cancel {FLOOD} jobs?" in text and "customer_id is exactly 4" in text
+    assert f"Cancel {FLOOD:,} jobs?" in text and "customer_id is exactly 4" in text
     with page.expect_navigation(timeout=60_000):
         page.get_by_role("button", name="Yes").click()
     untouched = Job.objects.unfinished().filter(task=export_orders.module_path, cancel_requested_at=None)

@@ -58,6 +58,9 @@ class JobContexts:
             because the threads of a pool must not share the mutable values that libraries keep in them.
     """
 
+    _minimal: Context  # What every job starts from.
+    _inherited: Context  # The same, with all of the thread's other variables.
+
     def __init__(self, *, is_child: bool = False) -> None:
         self._is_child = is_child
         self._settings = ThreadSettings.capture()
@@ -70,10 +73,10 @@ class JobContexts:
         context.run(decimal.setcontext, self._settings.decimal_context.copy())
         result = context.run(function)
         are_closed = context.run(_close_caches, job)
+        del context  # The traceback of the job's exception keeps this frame alive.
         # The client of an interrupted job may have an unread reply, which the next job would take for its own.
-        self._are_caches_stale = not are_closed or (
-            job.stop_reason is not None and job.started_at is not None
-        )
+        was_interrupted = job.stop_reason is not None and job.started_at is not None
+        self._are_caches_stale = was_interrupted or not are_closed
         return result
 
     def replace_stale_caches(self) -> None:
