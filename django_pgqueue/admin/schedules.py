@@ -39,6 +39,7 @@ from ..operations.schedules import (
 )
 from ..redaction import REDACTED
 from ..serialization import get_payload_arguments, normalize_arguments, parse_json_for_display
+from ..tasks.options import get_extra_options
 from ..tasks.parameter_names import name_positional_arguments
 from ..tasks.registry import find_task_or_none
 from ..tasks.schedules import parse_schedule
@@ -207,8 +208,8 @@ class ScheduleForm(ChangeTrackingModelForm):
                 setattr(schedule, name, data[name])
             try:
                 # With "Run now", a schedule would otherwise enqueue what the enqueue form refuses.
-                if ":" in schedule.task or getattr(
-                    find_task_or_none(schedule.task), "sensitive_arguments", None
+                if ":" in schedule.task or (
+                    (task := find_task_or_none(schedule.task)) and get_extra_options(task).sensitive_arguments
                 ):
                     raise ValueError(
                         _(
