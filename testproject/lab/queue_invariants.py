@@ -234,7 +234,7 @@ INVARIANTS = (
     ),
     Invariant(
         name="event-has-claim",
-        text="No event has a higher generation (claim count) than its job",
+        text="No event has a higher generation than its job",
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_event AS e JOIN django_pgqueue_job AS j ON j.id = e.job_id
             WHERE e.created_at >= j.enqueued_at  -- ignore an earlier job with the same ID
