@@ -25,6 +25,7 @@ from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
 from tests.support.databases import build_database_url, get_test_database_names, reserve_process_number
 from tests.support.harness import ProcessHarness
+from tests.support.kept_connection import KeptConnection
 from tests.support.tables import empty_tables
 from tests.support.tools import claim_one, new_job
 
@@ -119,14 +120,30 @@ def fast_database_teardown() -> Iterator[None]:
 
     Django truncates every table and recreates permissions and content types, which is about a hundred times
     slower. This fixture leaves permissions, content types and the migration history in place.
+
+    Django also closes the connection, and a new server process takes longer to fill its caches than most tests take
+    to run. This fixture resets the default database's connection instead.
     """
+    kept = KeptConnection()
+    load_fixtures = TransactionTestCase._fixture_setup.__func__
+
+    def prepare(test_class: type[TransactionTestCase]) -> None:
+        kept.prepare(connection)
+        load_fixtures(test_class)
 
     def clean(test: TransactionTestCase) -> None:
         for alias in test._databases_names(include_mirrors=False):
             empty_tables(connections[alias])
+        for wrapper in connections.all(initialized_only=True):
+            if wrapper.alias == "default":
+                kept.reset(wrapper)
+            else:
+                wrapper.close()
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TransactionTestCase, "_fixture_setup", classmethod(prepare))
         patch.setattr(TransactionTestCase, "_fixture_teardown", clean)
+        patch.setattr(TransactionTestCase, "_should_reload_connections", lambda test: False)
         yield
 
 

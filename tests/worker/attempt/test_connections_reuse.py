@@ -65,6 +65,7 @@ def reuse_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     if request.param == "kept":
         monkeypatch.setitem(configured, "CONN_MAX_AGE", 0)
     else:
+        connection.close()  # It does not belong to the pool.
         pool = {"min_size": 1, "max_size": 1}
         monkeypatch.setitem(configured, "OPTIONS", {**configured["OPTIONS"], "pool": pool})
     return str(request.param)
