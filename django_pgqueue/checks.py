@@ -261,8 +261,8 @@ def _check_database_settings(alias: str, database: str) -> Iterator[CheckMessage
         yield Error(
             f"TASKS[{alias!r}] stores its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
             hint=(
-                "Set the DATABASE option to an alias of a PostgreSQL database. To run tests without PostgreSQL,"
-                " set BACKEND to 'django_pgqueue.testing.ImmediateBackend' in the test settings."
+                "Use PostgreSQL there, or set the DATABASE option to an alias that does. To run tests without"
+                " PostgreSQL, set BACKEND to 'django_pgqueue.testing.ImmediateBackend' in the test settings."
             ),
             id="django_pgqueue.E002",
         )
