@@ -12,9 +12,14 @@ permissions:
 
 jobs:
   # The stages are defined in tox.ini. The scripts install the system programs and call tox, as on any other machine.
-  tox:
+  ci:
+    if: github.event_name != 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [checks, readme, demo, slow, plans, browser, compat]
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 150 || 45 }}
+    timeout-minutes: 45
     container:
       image: python:3.11-bookworm
       # The tests kill workers, and an init process must reap their children.
@@ -25,17 +30,33 @@ jobs:
         with:
           init-shell: none
           generate-run-shell: false
-      - name: tox run -m ci
-        if: github.event_name != 'schedule'
-        run: .ci/run
-      - name: tox run -m nightly
-        if: github.event_name == 'schedule'
-        run: .ci/nightly
-      - uses: actions/upload-artifact@v6
-        if: ${{ !cancelled() && github.event_name == 'schedule' }}
+      - run: .ci/run ${{ matrix.stage }}
+
+  nightly:
+    if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [tests, browser, preload, matrix, lab, wagtail, celery, archives, patroni, limits, soak]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: python:3.11-bookworm
+      # The tests kill workers, and an init process must reap their children.
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          name: nightly-evidence
+          init-shell: none
+          generate-run-shell: false
+      - run: .ci/nightly ${{ matrix.part }}
+      - uses: actions/upload-artifact@v6
+        if: ${{ !cancelled() }}
+        with:
+          name: evidence-${{ matrix.part }}
           path: build/
+          if-no-files-found: ignore
 
   # The README's two commands, which start their own PostgreSQL server.
   macos:
