@@ -32,6 +32,8 @@ from tests.support.tools import claim_one, new_job
 # Without cached bytecode, each of the hundreds of subprocesses would recompile the project.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+CORE_FOLDERS = ("tests/integration/", "tests/worker/")
+
 
 def pytest_xdist_auto_num_workers() -> int:
     """Return how many processes `-n auto` starts: tests mostly wait, so two for each core."""
@@ -40,16 +42,28 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)  # `-m` and `-k` must see the markers that this hook adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect browser, nightly and release tests unless `-m` names their marker or is empty.
+    """Sort the tests into tiers, which CONTRIBUTING.md describes.
 
-    A nightly parameter of a slow test has both markers, and `-m slow` must not select it.
+    Browser, nightly and release tests are deselected unless `-m` names their marker or is empty. A nightly parameter
+    of a slow test has both markers, and `-m slow` must not select it.
+
+    A run that names its paths, such as `pytest tests/admin`, keeps a feature's further cases in the default tier.
     """
     mark_nightly_variants(items)
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        mark_further_cases_slow(items)
     expression = config.getoption("markexpr")
     for marker in ("browser", "nightly", "release"):
         if expression and marker not in expression:
             config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]
+
+
+def mark_further_cases_slow(items: list[pytest.Item]) -> None:
+    """Mark each test as slow unless it is marked `essential` or is in one of the core's folders."""
+    for item in items:
+        if not (item.nodeid.startswith(CORE_FOLDERS) or item.get_closest_marker("essential")):
+            item.add_marker("slow")
 
 
 def mark_nightly_variants(items: list[pytest.Item]) -> None:

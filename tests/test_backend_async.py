@@ -11,7 +11,7 @@ from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, new_job
 from tests.worker.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,8 @@ import pytest
 
 from django_pgqueue.formatting import format_duration
 
+pytestmark = pytest.mark.essential
+
 
 @pytest.mark.parametrize(
     ("seconds", "text"),

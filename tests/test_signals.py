@@ -10,6 +10,8 @@ from django.dispatch import Signal
 from django_pgqueue import compat, signals
 from django_pgqueue.signals import send_signal
 
+pytestmark = pytest.mark.essential
+
 
 def test_system_exit_in_receiver_is_suppressed_and_logged(caplog) -> None:
     signal = Signal()

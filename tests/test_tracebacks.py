@@ -21,6 +21,8 @@ from django_pgqueue.models import Failure
 from django_pgqueue.tracebacks import format_exception_as_text, format_plain_stack
 from tests.jobs.test_reporting_logs import fail
 
+pytestmark = pytest.mark.essential
+
 
 def raise_at_depth(depth: int) -> None:
     if depth:

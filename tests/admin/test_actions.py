@@ -86,6 +86,7 @@ def test_run_now_changes_only_scheduled_jobs(
     assert changed == {"scheduled"}
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("button_name", "state", "after"),
     [("retry", "failed", "ready"), ("cancel", "ready", "cancelled"), ("run_now", "scheduled", "ready")],
@@ -256,6 +257,7 @@ def test_actions_work_with_atomic_requests(
     assert Job.objects.get(pk=fine.pk).state == "ready"
 
 
+@pytest.mark.essential
 def test_reschedule_prompts_for_time_and_applies_it(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:

@@ -47,6 +47,7 @@ def test_count_equals_the_jobs_changed(
     assert Event.objects.count() == count
 
 
+@pytest.mark.essential
 def test_action_that_changes_nothing_only_says_why(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("done")
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", **SELECT_ALL}, follow=True)

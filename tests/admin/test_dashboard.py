@@ -43,6 +43,7 @@ def unserved_job():
     return job
 
 
+@pytest.mark.essential
 def test_dashboard_shows_problems_with_links(client, unserved_job):
     client.force_login(User.objects.create_superuser("root"))
     page = client.get(DASHBOARD_URL).content.decode()

@@ -17,6 +17,7 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
+@pytest.mark.essential
 def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     waiting = make_job("ready", run_after=now - timedelta(minutes=5))
@@ -30,6 +31,7 @@ def test_age_column_depends_on_job_state(superuser_client: Client, make_job: Mak
     assert get_row_cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
+@pytest.mark.essential
 def test_job_list_shows_attempt_and_lease_details(superuser_client: Client, make_job: MakeJob) -> None:
     now = timezone.now()
     held = make_job("running", lease_until=now + timedelta(seconds=25, milliseconds=900))

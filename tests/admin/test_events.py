@@ -25,6 +25,7 @@ def get_listed_ids(client: Client, **query: object) -> list[int]:
     return [row.pk for row in client.get(EVENTS, query).context["cl"].result_list]
 
 
+@pytest.mark.essential
 def test_events_are_listed_newest_first_with_detail_pages(
     superuser_client: Client, make_job: MakeJob
 ) -> None:

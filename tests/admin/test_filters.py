@@ -15,6 +15,7 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
+@pytest.mark.essential
 def test_jobs_are_filtered_by_state_and_queue(superuser_client: Client, make_job: MakeJob) -> None:
     wanted = make_job("failed", queue="mail")
     make_job("failed", queue="other")

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from django.test import Client
 from django.utils import timezone
 
@@ -26,6 +27,7 @@ def get_timeline_titles(page: Any) -> list[str]:
     return [event.title for event in page.context["timeline"]]
 
 
+@pytest.mark.essential
 def test_timeline_lists_job_history_in_chronological_order(
     superuser_client: Client, make_job: MakeJob
 ) -> None:

@@ -39,6 +39,7 @@ def get_tab_counts(client: Client, **filters: str) -> dict[str, str]:
     return {tab.label: tab.count for tab in tabs if tab.count not in ("", "0")}
 
 
+@pytest.mark.essential
 def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(payload=payload(42, "x" * 500, to=[None], token="hunter2"))
     cell = get_row_cells(superuser_client.get(JOBS), job)["task_summary"].replace("&quot;", '"')
@@ -101,6 +102,7 @@ def test_search_matches_every_word_and_quoted_phrase(superuser_client: Client, m
         assert find(superuser_client, term) == []
 
 
+@pytest.mark.essential
 def test_searching_for_a_number_finds_exact_job_id_or_argument(
     superuser_client: Client, make_job: MakeJob
 ) -> None:

@@ -30,6 +30,7 @@ option session_count obsession primary_key idempotency-key cacheKey expansion se
 """
 
 
+@pytest.mark.essential
 def test_secret_names_are_detected() -> None:
     assert [name for name in SECRET_NAMES.split() if not is_secret(name)] == []
 
@@ -52,6 +53,7 @@ def test_at_sign_after_the_host_is_not_redacted(url: str) -> None:
     assert redact_secrets(url) == url
 
 
+@pytest.mark.essential
 def test_passwords_in_urls_are_redacted() -> None:
     redacted = redact_secrets(
         ["see postgres://shop:hunter2@db/shop and redis://:p@ss@cache:6379/0", "https://a:80/b@c"]

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from datetime import timedelta
 
+import pytest
 from django.test import Client
 from django.utils import timezone
 
@@ -15,6 +16,7 @@ JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 
+@pytest.mark.essential
 def test_rejected_completions_are_counted_and_linked(superuser_client: Client, make_job: MakeJob) -> None:
     job, other = make_job("done"), make_job("done")
     for action in ("complete", "fail", "renew", "fence"):

@@ -161,6 +161,7 @@ def test_async_jobs_remember_primary_if_connections_are_not_reused(
     assert broken_host.attempts == 1
 
 
+@pytest.mark.essential
 def test_other_hosts_are_tried_when_remembered_primary_fails(broken_host: BrokenHost) -> None:
     settings = connections.settings["default"]
     for name in ("HOST", "PORT"):

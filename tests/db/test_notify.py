@@ -76,6 +76,7 @@ def get_notifications() -> Iterator[Callable[[], list[tuple[str, str]]]]:
 # The enqueuer's side
 
 
+@pytest.mark.essential
 def test_notification_is_sent_after_commit(sent, get_notifications):
     with transaction.atomic():
         noop.enqueue()
@@ -91,6 +92,7 @@ def test_notification_is_sent_immediately_in_autocommit(sent, get_notifications)
     assert get_notifications() == [(READY, "default")]
 
 
+@pytest.mark.essential
 def test_rolled_back_enqueue_sends_no_notification(sent, get_notifications):
     with transaction.atomic():
         noop.enqueue()

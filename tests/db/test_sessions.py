@@ -60,6 +60,7 @@ def test_network_timeout_is_derived_from_lease_duration(lease: float, expected: 
     assert min(keepalives.values()) > 0
 
 
+@pytest.mark.essential
 def test_worker_applies_postgresql_session_settings_to_job_connections() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert get_setting("client_connection_check_interval") == "2s"
@@ -205,6 +206,7 @@ def is_alive(pid: int) -> bool:
         return bool(cursor.fetchone()[0])
 
 
+@pytest.mark.essential
 def test_old_database_session_cannot_commit_after_being_terminated() -> None:
     with open_connection("the same") as before, connection.cursor() as cursor:
         before.execute("SELECT txid_current()")

@@ -20,7 +20,7 @@ from tests.support.holding import disconnect_at_commit
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import run_worker, succeed
 
-pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 MAX_INT32 = 2**31 - 1
 

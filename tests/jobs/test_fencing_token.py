@@ -22,7 +22,7 @@ from django_pgqueue.tracebacks import format_exception_as_text
 from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, expire_and_reclaim, new_job
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
 
 CHANGES = {
     "generation": {"generation": F("generation") + 1},

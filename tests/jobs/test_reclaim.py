@@ -13,7 +13,7 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs, row
 
-pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

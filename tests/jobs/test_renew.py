@@ -11,7 +11,7 @@ from testproject import consumer
 from tests.support.tools import LONG, claim_one, new_job, row
 from tests.support.writes import renew
 
-pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

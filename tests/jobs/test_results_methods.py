@@ -25,6 +25,7 @@ with_db = pytest.mark.django_db
 with_transactional_db = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.essential
 @with_transactional_db
 def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
     result = succeed.enqueue()
@@ -35,6 +36,7 @@ def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
     assert str(succeed.get_result(succeed.enqueue().id).cancel()) == "cancelled"
 
 
+@pytest.mark.essential
 @with_transactional_db
 def test_waiting_for_finished_job_refreshes_and_returns_the_same_result_object() -> None:
     result = succeed.enqueue(7)

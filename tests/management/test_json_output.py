@@ -46,6 +46,7 @@ def iter_printed_paths(value: Any) -> Iterator[str]:
                 yield from (f"{key}.{path}" for path in iter_printed_paths(item))
 
 
+@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_commands_print_exactly_the_documented_keys(settings: Any) -> None:
     backend = settings.TASKS["default"]

@@ -34,6 +34,7 @@ def test_list_shows_limits_with_blocked_jobs_first() -> None:
     assert (data["key"], data["concurrency"], data["active"], data["next_token_in"]) == ("a", 2, 1, None)
 
 
+@pytest.mark.essential
 def test_limit_override_can_be_set_and_cleared() -> None:
     assert "concurrency 3, 80/h, burst 4" in run_command(
         "set", "a", "--concurrency", "3", "--rate", "20/15m", "--burst", "4", "--by", "anna", "--force"

@@ -16,6 +16,7 @@ from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.essential
 def test_prune_applies_retention_options_and_prints_totals(settings):
     insert_finished_jobs("done", 2 * DAY, 3)
     insert_finished_jobs("failed", 2 * DAY, 2)

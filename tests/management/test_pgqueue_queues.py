@@ -23,6 +23,7 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.essential
 def test_queue_can_be_paused_resumed_and_limited() -> None:
     new_jobs(2, queue="emails")
     new_job(queue="reports", state="scheduled")

@@ -82,6 +82,7 @@ def test_list_prints_json_without_task_arguments() -> None:
     assert len(json.loads(run_command("list", "--json"))) == 2
 
 
+@pytest.mark.essential
 def test_schedule_can_be_disabled_enabled_and_run_by_name() -> None:
     create_schedule()
     assert run_command("disable", "nightly").splitlines()[0] == "nightly: disabled"

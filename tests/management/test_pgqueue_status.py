@@ -106,12 +106,14 @@ def test_status_report_fits_terminal_width(
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
 
+@pytest.mark.essential
 def test_empty_queue_reports_no_problems() -> None:
     text = run_status()
     assert text.splitlines()[0].endswith("no problems")
     assert get_cells(text, "WORKERS") == ["none"]
 
 
+@pytest.mark.essential
 def test_json_describes_problems_and_queues(incident: None) -> None:
     data = json.loads(run_status("--json"))
     assert datetime.fromisoformat(data["at"]).tzinfo is not None

@@ -37,6 +37,7 @@ def test_drain_marks_known_workers_and_reports_unknown_ids() -> None:
     assert Worker.objects.filter(drain_requested_at=None).count() == 0
 
 
+@pytest.mark.essential
 def test_list_shows_jobs_memory_pool_and_version_in_100_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     Worker.objects.create(

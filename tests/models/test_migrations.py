@@ -17,7 +17,7 @@ from django.db import connection, connections
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
 ROOT = Path(__file__).resolve().parents[2]
 TABLES = {

@@ -19,6 +19,8 @@ from django_pgqueue.monitoring.health import (
 from django_pgqueue.monitoring.stats import RecentQueueStats
 from django_pgqueue.monitoring.status import QueueStatus, WorkerHealth, WorkerStatus
 
+pytestmark = pytest.mark.essential
+
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
 

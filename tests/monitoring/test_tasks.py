@@ -29,6 +29,7 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.essential
 def test_slowdown_is_found_although_it_barely_moves_the_figures_of_the_hour() -> None:
     record_slow_deploy()
     tasks = summarize()

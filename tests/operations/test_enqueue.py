@@ -61,6 +61,7 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.essential
 def test_options_limits_and_middleware_apply_and_the_actor_is_recorded() -> None:
     result = enqueue_task(export.module_path, kwargs={"customer": 4711}, by="anna")
     job, event = Job.objects.get(), Event.objects.get()
@@ -132,6 +133,7 @@ def test_typed_json_cannot_forge_a_type_tag() -> None:
     assert echo.get_result(str(result.job_id)).return_value == value
 
 
+@pytest.mark.essential
 def test_command_enqueues_and_reports_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOGNAME", "root-anna")
     output = run_command(keep.module_path, "--args", f"[{2**70}]", "--kwargs", '{"text": "a"}')

@@ -47,6 +47,7 @@ def get_schedule() -> Schedule:
     return Schedule.objects.get(name="nightly")
 
 
+@pytest.mark.essential
 def test_sync_creates_each_schedule_once(declare: Declare) -> None:
     declare(nightly(tz="Europe/Berlin", kwargs={"what": "half"}), Every(timedelta(minutes=5)))
     assert sync_schedules() == SyncResult(added=("nightly", f"{__name__}.clean"))
@@ -79,6 +80,7 @@ def test_sync_keeps_manual_edits_to_fields_unchanged_in_code(declare: Declare) -
     assert schedule.next_run_at is None
 
 
+@pytest.mark.essential
 def test_removed_schedule_is_disabled_until_declared_again(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()

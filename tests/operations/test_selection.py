@@ -20,6 +20,7 @@ from tests.support.tools import before_first_lock, claim_one, new_job, new_jobs,
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.essential
 def test_cancelling_a_queryset_skips_a_job_that_has_started_since() -> None:
     running, started, ready = new_jobs(3)
     claim_one()

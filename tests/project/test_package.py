@@ -75,6 +75,7 @@ def test_task_decorator_is_exported_in_any_import_order() -> None:
     assert run_python(IMPORT_ORDER_SCRIPT.format(names=before_the_apps)) == str(len(before_the_apps))
 
 
+@pytest.mark.essential
 def test_public_names_are_importable_and_documented() -> None:
     assert sorted(django_pgqueue.__all__) == list(django_pgqueue.__all__)
     for name in django_pgqueue.__all__:
@@ -111,6 +112,7 @@ def is_empty(value: object) -> bool:
     return inspect.ismodule(value) and not Path(str(value.__file__)).read_text()
 
 
+@pytest.mark.essential
 def test_every_public_object_has_a_docstring() -> None:
     skipped = ("django_pgqueue.migrations.", "django_pgqueue.admin.")
     undocumented = [
@@ -121,6 +123,7 @@ def test_every_public_object_has_a_docstring() -> None:
     assert undocumented == []
 
 
+@pytest.mark.essential
 def test_importing_the_package_imports_no_models() -> None:
     code = "import sys, django_pgqueue; print([m for m in sys.modules if m.startswith('django')])"
     assert run_python(code) == "['django_pgqueue']"

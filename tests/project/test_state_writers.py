@@ -14,6 +14,8 @@ import pytest
 
 import django_pgqueue
 
+pytestmark = pytest.mark.essential
+
 PACKAGE = Path(django_pgqueue.__file__).parent
 CORE = ("jobs/", "policies/", "maintenance/", "operations/transitions.py")
 # This module has no statements of its own. It has regular expressions that recognize those of the core.

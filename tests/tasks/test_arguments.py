@@ -13,6 +13,8 @@ from django_pgqueue import task
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.arguments import check_task_arguments, get_task_signature
 
+pytestmark = pytest.mark.essential
+
 
 def plain(order_id, copy=False): ...
 

@@ -17,7 +17,7 @@ from django_pgqueue import Backoff, PgTask, task
 from django_pgqueue.compat import InvalidTask, Task, TaskResultStatus, task_backends
 from django_pgqueue.models import Job
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
 if django.VERSION >= (6, 0):
     from django.tasks import task as djangos_task

@@ -39,6 +39,7 @@ def set_options(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return replace_options
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("schedule", "expected"),
     [

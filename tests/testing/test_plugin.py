@@ -15,6 +15,7 @@ from tests.testing.test_transactions import orders
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("kind", ["db", "transactional_db"])
 def test_helpers_work_with_each_database_fixture(request: pytest.FixtureRequest, kind: str) -> None:
     request.getfixturevalue(kind)

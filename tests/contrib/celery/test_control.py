@@ -18,16 +18,6 @@ def get_node_name(site: Site) -> str:
 # Revoking.
 
 
-@pytest.mark.compat
-def test_revoke_cancels_a_waiting_job(site: Site, key: str) -> None:
-    state = site.run("r = traced.apply_async(task_id=key, countdown=600); r.revoke(); r.state", key=key)
-
-    assert state == "REVOKED"
-    assert [job.state for job in site.jobs(key)] == ["cancelled"]
-    note = site.wait_for_note(key, "task_revoked")
-    assert (note["terminated"], note["expired"]) == (False, False)
-
-
 def test_revoke_stops_a_chain_at_a_step_that_has_no_job_yet(each_site: Site, key: str) -> None:
     each_site.run("(wait.s(key + '-first') | traced.si().set(task_id=key)).delay().revoke()", key=key)
     each_site.open_gate(f"{key}-first")

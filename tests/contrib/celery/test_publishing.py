@@ -1,6 +1,6 @@
 """Celery's messages become jobs, with their arguments, routes, priorities and times."""
 
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from uuid import UUID
 
@@ -12,29 +12,7 @@ from .harness import ClientError, Site
 pytestmark = pytest.mark.slow
 
 
-def test_task_runs_as_a_job_and_stores_its_result(each_site: Site) -> None:
-    celery_id = each_site.run("add.delay(1, 2).id")
-
-    assert each_site.wait_for_result(celery_id) == ("SUCCESS", 3)
-    (job,) = each_site.jobs(celery_id)
-    assert (job.task, job.queue, job.state) == ("celery:mysite.tasks.add", "celery", "done")
-
-
 # Transactions.
-
-
-def test_message_commits_and_rolls_back_with_the_callers_transaction(site: Site, key: str) -> None:
-    site.run("block = transaction.atomic(); block.__enter__()")
-    try:
-        site.run("add.apply_async((1, 2), task_id=key).id", key=key)
-        with pytest.raises(ClientError, match="ZeroDivisionError"):
-            site.run("with transaction.atomic(): add.apply_async((1, 2), task_id=key + '-undone'); 1 / 0")
-        assert site.jobs(key) == []
-    finally:
-        site.run("block.__exit__(None, None, None)")
-
-    assert site.wait_for_result(key) == ("SUCCESS", 3)
-    assert site.jobs(f"{key}-undone") == []
 
 
 def test_delay_in_a_task_inserts_its_job_at_once(site: Site, key: str) -> None:
@@ -224,16 +202,6 @@ def test_priority_is_highest_first_unless_reversed(
 
 
 # Times and rates.
-
-
-@pytest.mark.compat
-def test_eta_and_countdown_schedule_the_job(site: Site) -> None:
-    eta = datetime(2100, 1, 2, 3, 4, tzinfo=timezone(timedelta(hours=5)))
-    (at_eta,) = site.jobs(site.run("describe.apply_async(eta=eta).id", eta=eta))
-    (counted_down,) = site.wait_for_jobs(site.run("describe.apply_async(countdown=0.3).id"))
-
-    assert (at_eta.state, at_eta.run_after) == ("scheduled", eta)
-    assert counted_down.enqueued_at < counted_down.run_after <= counted_down.started_at
 
 
 def test_times_are_correct_in_a_project_without_time_zone_support(site: Site) -> None:

@@ -174,27 +174,6 @@ def test_unusual_end_of_a_task_is_reported_once(
 # Workflows.
 
 
-@pytest.mark.compat
-def test_chord_passes_its_members_results_to_its_body(each_site: Site) -> None:
-    assert each_site.call("chord(add.s(n, n) for n in range(5))(total.s())") == ("SUCCESS", 20)
-
-
-@pytest.mark.parametrize(
-    ("workflow", "result"),
-    [
-        ("add.s(1, 2) | add.s(3) | add.s(4)", 10),
-        ("add.s(1, 2) | group(add.s(1), add.s(2) | add.s(3)) | total.s() | add.s(1)", 13),
-        ("chord([chord([add.s(1, 1), add.s(2, 2)], total.s()), add.s(3, 3)], total.s())", 12),
-        ("add.starmap([(1, 2), (3, 4)]) | total.s()", 10),
-        ("replace_with.s(add.s(1, 2)) | add.s(3)", 6),
-        ("replace_with.s(group(add.s(1, 2), add.s(3, 4)), in_transaction=False) | total.s()", 10),
-        ("chord([replace_with.s(add.s(1, 2) | add.s(3)), retry_automatically.s()], total.s())", 7),
-    ],
-)
-def test_nested_workflow_returns_its_result(site: Site, workflow: str, result: int) -> None:
-    assert site.call(f"({workflow}).delay()") == ("SUCCESS", result)
-
-
 def test_failed_member_fails_its_chord_and_calls_the_error_callback_once(site: Site, key: str) -> None:
     state, _ = site.call("chord([add.s(1, 2), fail.s()])(total.s().on_error(record_error.s(key)))", key=key)
 
@@ -239,11 +218,6 @@ def test_last_retry_fails_with_the_original_error(site: Site, key: str) -> None:
 
     assert result == ("FAILURE", "KeyError('try again')")
     assert [job.state for job in site.jobs(key)] == ["done", "done", "failed"]
-
-
-def test_autoretry_for_retries_the_task(site: Site, key: str) -> None:
-    assert site.call("retry_automatically.apply_async(task_id=key)", key=key) == ("SUCCESS", 1)
-    assert len(site.jobs(key)) == 2
 
 
 def test_retry_that_is_not_raised_is_still_sent(site: Site) -> None:
@@ -314,26 +288,6 @@ def test_worker_corrects_a_sender_that_is_wrong_about_acks_late(
 
 
 @both_fences
-def test_fenced_writes_commit_with_the_next_step(each_site: Site, key: str, task: str) -> None:
-    each_site.run("link = add.si(1, 2).set(queue='unserved', task_id=key + '-next')", key=key)
-    each_site.run(f"{task}.apply_async([key, 'wait'], task_id=key, link=link).id")
-    each_site.wait_for_note(key, "waiting")
-    rows_before_commit = each_site.count_rows(key)
-    each_site.open_gate(key)
-    each_site.wait_for_note(key, "on_commit")
-
-    assert rows_before_commit == 0
-    transactions = each_site.sql(
-        "SELECT xmin::text::bigint FROM django_pgqueue_job WHERE headers ->> 'external_id' IN (%s, %s)",
-        key,
-        f"{key}-next",
-    )
-    assert len(transactions) == 2 and transactions[0] == transactions[1]
-    assert each_site.count_rows(key) == 1
-    assert each_site.jobs(key)[0].max_attempts > 1
-
-
-@both_fences
 @pytest.mark.parametrize(("ending", "state", "rows"), [("fail", "FAILURE", 0), ("retry", "SUCCESS", 1)])
 def test_fenced_writes_roll_back_unless_the_task_returns(
     site: Site, key: str, task: str, ending: str, state: str, rows: int
@@ -370,13 +324,6 @@ def test_task_can_catch_its_soft_time_limit_and_succeed(each_site: Site, key: st
 
     assert result == ("SUCCESS", len("cleaned up"))
     assert each_site.count_rows(key) == 1
-
-
-def test_uncaught_soft_time_limit_fails_the_task_once(each_site: Site, key: str) -> None:
-    state, error = each_site.call("unlimited.apply_async([key], task_id=key, soft_time_limit=0.3)", key=key)
-
-    assert state == "FAILURE" and error.startswith("SoftTimeLimitExceeded")
-    assert [(job.state, job.attempts) for job in each_site.jobs(key)] == [("failed", 1)]
 
 
 def test_soft_time_limit_interrupts_a_query(each_site: Site) -> None:

@@ -24,7 +24,7 @@ from tests.support.tools import (
     row,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 BLOCKS = ("fence", "complete")
 for_fence_and_complete = pytest.mark.parametrize("block", BLOCKS)

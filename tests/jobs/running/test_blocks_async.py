@@ -18,7 +18,7 @@ from tests.support.tools import WAIT_TIMEOUT, expire_and_reclaim, only_rejection
 
 __all__ = ["context"]  # the fixture
 
-pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 REMEDY = r"block in a function, and await that function with sync_to_async\(\)"
 

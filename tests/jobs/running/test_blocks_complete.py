@@ -35,7 +35,7 @@ from tests.support.tools import (
 )
 from tests.worker.batches import succeed
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ from tests.support.holding import build_job_context
 from tests.support.tools import claim_one, expire_and_reclaim, new_job
 from tests.worker.factories import make_claimed_job, make_lease
 
+pytestmark = pytest.mark.essential
+
 FENCE_PHASES = [Phase.FENCED, Phase.COMMITTING, Phase.RUNNING]
 COMPLETE_PHASES = [Phase.COMPLETING, Phase.COMMITTING, Phase.COMMITTED]
 

@@ -17,7 +17,7 @@ from testproject.lab.waiting import until
 from tests.support.holding import build_job_context, heartbeat_running
 from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, row
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 
 def get_idempotency_key(lease):

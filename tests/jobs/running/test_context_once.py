@@ -24,7 +24,7 @@ from tests.support.tools import (
     session,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 
 class FakeMailer:

@@ -26,6 +26,7 @@ def context():
     return build_job_context(claim_one("A"))
 
 
+@pytest.mark.essential
 @for_fence_and_complete
 def test_writing_to_another_database_rolls_back_the_transaction(block, context):
     with (
@@ -59,6 +60,7 @@ def test_sql_that_may_write_to_another_database_raises_before_execution(statemen
         cursor.execute(statement)
 
 
+@pytest.mark.essential
 def test_reads_of_another_database_are_allowed(context):
     create_order("far", using="other")
     with context.complete():

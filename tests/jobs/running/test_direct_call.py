@@ -14,7 +14,7 @@ from django_pgqueue import JobContext, task
 from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.models import Job
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
 
 @task

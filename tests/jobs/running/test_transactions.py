@@ -30,7 +30,7 @@ from tests.support.tools import (
     wait_until_blocked,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 for_each_fencing_mode = pytest.mark.parametrize("fencing", ["token", "strict"])
 

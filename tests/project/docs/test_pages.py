@@ -12,6 +12,8 @@ import pytest
 
 from .blocks import PAGES, ROOT
 
+pytestmark = pytest.mark.essential
+
 REFERENCE = ROOT / "docs/reference"
 
 

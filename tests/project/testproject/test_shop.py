@@ -12,6 +12,8 @@ from testproject.shop.files import write_once
 from testproject.shop.models import Order
 from testproject.shop.outbox import KEY_HEADER
 
+pytestmark = pytest.mark.essential
+
 
 @pytest.fixture
 def outbox(settings, tmp_path):

@@ -69,12 +69,14 @@ def take_long() -> None:
     time.sleep(0.2)
 
 
+@pytest.mark.essential
 def test_job_without_queries_needs_no_database() -> None:
     result = run.enqueue(1)
     assert (result.return_value, result.status, RUNS) == (1, TaskResultStatus.SUCCESSFUL, [1])
     assert run_async.enqueue(2).return_value == 2
 
 
+@pytest.mark.essential
 @pytest.mark.django_db
 def test_job_writes_roll_back_with_caller_transaction() -> None:
     with pytest.raises(ZeroDivisionError), transaction.atomic():
