@@ -68,7 +68,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: .ci/readme "manage.py demo"
-      - run: .ci/readme "-m pytest"
+      - run: .ci/readme "-m pytest" tests # With a path, all fast tests run.
 
   # A smoke test of everything but workers: the commands, the admin, enqueueing and the test helpers.
   windows:

@@ -85,6 +85,7 @@ def test_age_filter_matches_the_age_shown_in_the_job_list(
     assert len(listed(superuser_client, "age=what")) == 6
 
 
+@pytest.mark.essential
 def test_worker_filter_lists_jobs_in_any_state(superuser_client: Client, make_job: MakeJob) -> None:
     """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]

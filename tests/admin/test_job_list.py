@@ -191,6 +191,7 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+", "All": "4+"}
 
 
+@pytest.mark.essential
 def test_jobs_are_sorted_by_the_duration_that_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
     done, running, failed, cancelled = (
         make_job(state, last_attempted_at=timezone.now() - timedelta(hours=hours)).pk

@@ -183,6 +183,7 @@ def queries(node: Any) -> Iterator[str]:
             yield from queries(each)
 
 
+@pytest.mark.essential
 def test_dashboard_and_alerts_use_only_exported_metrics(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:

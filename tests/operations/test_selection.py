@@ -47,6 +47,7 @@ def test_other_cancellations_stop_a_job_that_has_started_since(cancel: Callable[
         assert cancel().outcomes == {"cancellation requested": 1}
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("select", [Job.objects.all, lambda: [job.pk for job in Job.objects.all()]])
 def test_deletion_skips_a_job_that_was_retried_before_it_was_locked(select: Callable[[], Any]) -> None:
     retried, _failed = new_jobs(2, state="failed")

@@ -49,6 +49,7 @@ def test_mo_file_matches_po_file() -> None:
     assert written == compiled
 
 
+@pytest.mark.essential
 def test_admin_shows_german_singular_and_plural_messages(db: None) -> None:
     jobs = [Job.objects.create(task="t", state="failed", finished_at=timezone.now()).pk for _ in range(3)]
     client = Client()

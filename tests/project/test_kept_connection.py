@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 
-import psycopg
 import pytest
 from django.db import connection
 from django.db.backends.postgresql.base import DatabaseWrapper
@@ -40,15 +39,15 @@ def test_server_state_is_cleared_without_reconnecting(wrapper: DatabaseWrapper) 
     raw, new_session = wrapper.connection, describe(wrapper)
     raw.execute(
         "SET TIME ZONE 'Europe/Oslo'; SET search_path = pg_catalog; CREATE TEMPORARY TABLE scrap (); LISTEN scrap;"
-        "DECLARE scrap CURSOR WITH HOLD FOR SELECT 1; SELECT pg_advisory_lock(1)"
+        "DECLARE scrap CURSOR WITH HOLD FOR SELECT 1; SELECT pg_advisory_lock(1); PREPARE scrap AS SELECT 1"
     )
-    for _ in range(2):  # psycopg must notice that the server has forgotten its prepared statement.
-        psycopg.Cursor(raw).execute("SELECT 1", prepare=True)
-        kept.reset(wrapper)
-        kept.prepare(wrapper)
+    assert describe(wrapper) != new_session
 
-        assert wrapper.connection is raw
-        assert describe(wrapper) == new_session
+    kept.reset(wrapper)
+    kept.prepare(wrapper)
+
+    assert wrapper.connection is raw
+    assert describe(wrapper) == new_session
 
 
 def reconnect_read_only(wrapper: DatabaseWrapper) -> None:
@@ -63,6 +62,7 @@ CHANGES = {
     "open transaction": lambda wrapper: wrapper.connection.execute("BEGIN"),
     "read only": lambda wrapper: wrapper.connection.set_read_only(True),
     "row factory": lambda wrapper: setattr(wrapper.connection, "row_factory", dict_row),
+    "prepare threshold": lambda wrapper: setattr(wrapper.connection, "prepare_threshold", 0),
     "notice handler": lambda wrapper: wrapper.connection.add_notice_handler(print),
     "closed": lambda wrapper: wrapper.connection.close(),
     "other options": reconnect_read_only,

@@ -6,14 +6,20 @@ import pytest
 
 from tests.support.harness import ProcessHarness
 
-pytestmark = pytest.mark.slow
-
 MESSAGE = "has had no job for"
 # Neither a poll nor a notification wakes this worker.
 UNNOTIFIED = ("--interval", "600", "--no-listen")
 
 
-@pytest.mark.parametrize("flags", [(), ("--reload",), ("--max-tasks", "5")], ids=str)
+@pytest.mark.parametrize(
+    "flags",
+    [
+        (),
+        pytest.param(("--reload",), marks=pytest.mark.slow),
+        pytest.param(("--max-tasks", "5"), marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
 def test_worker_without_jobs_exits(harness: ProcessHarness, flags: tuple[str, ...]) -> None:
     harness.enqueue("noop", state="scheduled", run_after="2999-01-01T00:00Z")
     worker = harness.worker("--max-idle", "0.3", *UNNOTIFIED, *flags, wait=False)
@@ -22,6 +28,7 @@ def test_worker_without_jobs_exits(harness: ProcessHarness, flags: tuple[str, ..
     assert harness.count("django_pgqueue_worker") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pool", "task"), [("threads", "hold"), ("threads", "ahold"), ("processes", "hold")])
 def test_idle_time_counts_from_the_end_of_the_last_job(harness: ProcessHarness, pool: str, task: str) -> None:
     job = harness.enqueue(task, "end")
@@ -37,6 +44,7 @@ def test_idle_time_counts_from_the_end_of_the_last_job(harness: ProcessHarness, 
     assert harness.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [{}, {"state": "scheduled", "run_after": "2000-01-01T00:00Z"}], ids=str)
 def test_due_job_that_no_poll_has_found_runs_before_the_exit(
     harness: ProcessHarness, columns: dict[str, str]
@@ -48,6 +56,7 @@ def test_due_job_that_no_poll_has_found_runs_before_the_exit(
     assert harness.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.slow
 def test_worker_does_not_wait_for_a_rate_limit(harness: ProcessHarness) -> None:
     harness.enqueue_many("noop", 2, state="blocked", limit_key="key", limit_rate=1 / 50, limit_burst=1)
     worker = harness.worker("--max-idle", "0.5", wait=False)
@@ -55,6 +64,7 @@ def test_worker_does_not_wait_for_a_rate_limit(harness: ProcessHarness) -> None:
     assert harness.states() == {"done": 1, "blocked": 1}
 
 
+@pytest.mark.slow
 def test_worker_does_not_exit_while_its_queries_fail(harness: ProcessHarness) -> None:
     worker = harness.worker("--max-idle", "1")
     harness.sql("ALTER TABLE django_pgqueue_job RENAME TO unavailable_job")

@@ -147,6 +147,7 @@ def test_reference_to_job_has_no_constraint(open_page) -> None:
         assert not examples.Export._meta.get_field("job").db_constraint
 
 
+@pytest.mark.essential
 def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     shop = open_recipe("docs/recipes/backfill.md")
     shop.Customer.objects.bulk_create(shop.Customer() for _ in range(501))
@@ -160,6 +161,7 @@ def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     assert shop.Backfill.objects.get().is_done
 
 
+@pytest.mark.essential
 def test_webhooks_resume_in_order_after_their_job_is_lost(open_recipe) -> None:
     received = []
     shop = open_recipe(
@@ -223,6 +225,7 @@ def test_slow_call_saves_its_answer(open_recipe) -> None:
     assert shop.Review.objects.get().summary == "Good"
 
 
+@pytest.mark.essential
 def test_only_own_backlog_lowers_priority_of_tenant(open_recipe) -> None:
     shop = open_recipe("docs/recipes/tenant-fairness.md")
     shop.import_orders.enqueue_many([(1, "orders.csv")] * 7)

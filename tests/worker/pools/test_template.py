@@ -10,7 +10,6 @@ from tests.support.harness import ProcessHarness, Worker
 from tests.worker.tools import LONG_LEASE_FLAGS, enqueue, is_running, start_process_worker
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="--preload requires Linux"),
 ]
 
@@ -24,6 +23,7 @@ def start_busy_worker(harness: ProcessHarness, *flags: str) -> tuple[Worker, psu
     return worker, template, job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "flags"),
     [
@@ -47,6 +47,7 @@ def test_worker_exits_with_status_1_if_the_template_dies(
     assert harness.job(job)["state"] in ("ready", "scheduled")
 
 
+@pytest.mark.slow
 def test_template_and_children_die_with_the_worker(harness: ProcessHarness) -> None:
     worker, template, _ = start_busy_worker(harness)
     assert template.num_threads() == 1
