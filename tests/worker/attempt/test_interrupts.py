@@ -1,0 +1,122 @@
+"""An interruption must not leave the lock of a `Local` held, because Django's caches and translations need theirs."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+from types import FrameType
+
+import pytest
+from asgiref.local import Local
+
+from django_pgqueue.db.sessions import ConnectionTracker
+from django_pgqueue.exceptions import JobCancelled, JobTimeout
+from django_pgqueue.jobs.running.claimed_job import AttemptOptions, StopReason
+from django_pgqueue.worker.attempt import interrupts
+from django_pgqueue.worker.attempt.interrupts import InterruptScope, interrupt_timed_out_job
+from tests.worker.factories import make_claimed_job, make_lease
+from tests.worker.pools.harness import SECONDS, MakeHarness, frequent_thread_switches, make_harness
+
+__all__ = ["frequent_thread_switches", "make_harness"]  # the fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.usefixtures("frequent_thread_switches")]
+
+ROUNDS = 50
+
+
+class BusyJob:
+    """A job function that uses a `Local` until it is interrupted, and then reports whether another thread can."""
+
+    def __init__(self) -> None:
+        self._local = Local()
+        self.started: SimpleQueue[None] = SimpleQueue()
+        self.is_lock_free: SimpleQueue[bool] = SimpleQueue()
+
+    def __call__(self) -> None:
+        try:
+            self._loop()
+        except (JobCancelled, JobTimeout):
+            other = threading.Thread(target=self._use_lock, daemon=True)
+            other.start()
+            other.join(SECONDS / 3)
+            self.is_lock_free.put(not other.is_alive())
+            raise
+
+    def _loop(self) -> None:
+        self.started.put(None)
+        while True:
+            self._use_lock()
+
+    def _use_lock(self) -> None:
+        self._local.value = sum(range(20))
+
+
+@pytest.fixture
+def body() -> BusyJob:
+    return BusyJob()
+
+
+def test_termination_leaves_lock_free(make_harness: MakeHarness, body: BusyJob) -> None:
+    harness = make_harness(1)
+    for _ in range(ROUNDS):
+        (job,) = harness.submit(body)
+        body.started.get(timeout=SECONDS)
+        assert harness.supervisor.cancel(job, forced=True)
+        assert body.is_lock_free.get(timeout=SECONDS)
+
+
+def run_with_timeout(body: BusyJob) -> None:
+    job = make_claimed_job(make_lease())
+    job.start(AttemptOptions(timeout=1, timeout_grace=SECONDS))
+    job.attach_connections(ConnectionTracker())
+
+    def time_out() -> None:
+        body.started.get(timeout=SECONDS)
+        job.request_stop(StopReason.TIMEOUT)
+        interrupt_timed_out_job(job)
+
+    threading.Thread(target=time_out).start()
+    with pytest.raises(JobTimeout), InterruptScope(job, None):
+        body()
+    assert body.is_lock_free.get_nowait()
+
+
+def test_timeout_in_thread_leaves_lock_free(body: BusyJob) -> None:
+    with ThreadPoolExecutor(1) as executor:
+        for _ in range(ROUNDS):
+            executor.submit(run_with_timeout, body).result()
+
+
+def test_timeout_by_signal_leaves_lock_free(body: BusyJob) -> None:
+    """A child process runs its jobs on the main thread, as this test does."""
+    assert threading.current_thread() is threading.main_thread()
+    for _ in range(ROUNDS):
+        run_with_timeout(body)
+
+
+def test_thread_that_moves_on_during_the_check_is_not_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its new frame has not been checked, and could hold the lock."""
+    positions: SimpleQueue[str] = SimpleQueue()
+    proceed: SimpleQueue[None] = SimpleQueue()
+
+    def inner() -> None:
+        positions.put("inner")
+        proceed.get(timeout=SECONDS)
+
+    def outer() -> None:
+        positions.put("outer")
+        proceed.get(timeout=SECONDS)
+        inner()
+
+    def check_slowly(frame: FrameType) -> bool:
+        proceed.put(None)
+        assert positions.get(timeout=SECONDS) == "inner"
+        return False
+
+    monkeypatch.setattr(interrupts, "_is_protected", check_slowly)
+    thread = threading.Thread(target=outer)
+    thread.start()
+    assert positions.get(timeout=SECONDS) == "outer"
+    was_raised = interrupts.raise_in_thread(thread, SystemExit)
+    proceed.put(None)
+    thread.join(SECONDS)
+    assert not was_raised
