@@ -261,8 +261,8 @@ def _check_database_settings(alias: str, database: str) -> Iterator[CheckMessage
         yield Error(
             f"TASKS[{alias!r}] stores its jobs in DATABASES[{database!r}], which is not PostgreSQL.",
             hint=(
-                "Use PostgreSQL there, or set the DATABASE option to an alias that does. To run tests without"
-                " PostgreSQL, set BACKEND to 'django_pgqueue.testing.ImmediateBackend' in the test settings."
+                "Switch that database to PostgreSQL, or set the DATABASE option to a PostgreSQL alias. To run tests"
+                " without PostgreSQL, set BACKEND to 'django_pgqueue.testing.ImmediateBackend' in the test settings."
             ),
             id="django_pgqueue.E002",
         )
