@@ -1,5 +1,6 @@
 """Fast cleanup of the tables that tests write to."""
 
+from django.db import IntegrityError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 # Ordered so that deleting does not violate foreign keys.
@@ -49,4 +50,10 @@ def empty_tables(connection: BaseDatabaseWrapper) -> None:
         if any(found.values()):
             cursor.execute(f"TRUNCATE {', '.join(tables)}")
         elif tables:
-            cursor.execute("; ".join(f"DELETE FROM {table}" for table in tables))
+            delete = "; ".join(f"DELETE FROM {table}" for table in tables)
+            try:
+                cursor.execute(delete)
+            except (
+                IntegrityError
+            ):  # A killed worker's last commit has added a row to a table that was just emptied.
+                cursor.execute(delete)
