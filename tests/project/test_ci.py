@@ -10,7 +10,7 @@ import yaml
 ROOT = Path(__file__).parents[2]
 WORKFLOW = ROOT / ".github/workflows/tests.yml"
 
-pytestmark = pytest.mark.skipif(not WORKFLOW.exists(), reason="The sdist has no workflows.")
+pytestmark = pytest.mark.skipif((ROOT / "PKG-INFO").exists(), reason="The sdist has no workflows.")
 
 
 def get_matrix(job: str) -> dict[str, list[str]]:
