@@ -22,6 +22,7 @@ from django.db import DatabaseError, close_old_connections, connection, connecti
 from django.db.models.signals import post_save
 
 from django_pgqueue.contrib.celery import complete
+from django_pgqueue.models import Job
 
 from .models import Row
 from .notes import FOLDER, note, wait_at_gate
@@ -115,7 +116,8 @@ def run_step(self, *args, key, faults, after=None, retry=False, uses_complete=Fa
     if self.request.retries:
         return "next"
     note(key, "started")
-    while after and not self.AsyncResult(after).ready():
+    # An unfenced result is visible before the chord has counted it, so wait for the job instead.
+    while after and Job.objects.with_external_id(after).unfinished().exists():
         time.sleep(0.01)
     reach("body", self.request.kwargs)
     if "written" in faults or self.transactional or uses_complete:
