@@ -1,4 +1,4 @@
-"""The cleanup after a test also removes what a killed worker commits at that moment."""
+"""The cleanup after a test succeeds although a killed worker commits a job's failure at that moment."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -53,7 +53,6 @@ def empty_tables(connection: BaseDatabaseWrapper) -> None:
             delete = "; ".join(f"DELETE FROM {table}" for table in tables)
             try:
                 cursor.execute(delete)
-            except (
-                IntegrityError
-            ):  # A killed worker's last commit has added a row to a table that was just emptied.
+            except IntegrityError:
+                # A killed worker's last commit has added a row to a table that was just emptied.
                 cursor.execute(delete)

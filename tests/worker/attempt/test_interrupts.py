@@ -1,6 +1,7 @@
 """An interruption must not leave the lock of a `Local` held, because Django's caches and translations need theirs."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 from types import FrameType
@@ -43,8 +44,10 @@ class BusyJob:
 
     def _loop(self) -> None:
         self.started.put(None)
-        while True:
+        deadline = time.monotonic() + SECONDS
+        while time.monotonic() < deadline:
             self._use_lock()
+        pytest.fail("The job was not interrupted.")
 
     def _use_lock(self) -> None:
         self._local.value = sum(range(20))
