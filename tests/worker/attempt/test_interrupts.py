@@ -1,13 +1,17 @@
-"""An interruption must not leave the lock of a `Local` held, because Django's caches and translations need theirs."""
+"""An interruption must not leave a lock held that Django's caches and translations share among all jobs."""
 
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from queue import SimpleQueue
 from types import FrameType
+from uuid import uuid4
 
 import pytest
 from asgiref.local import Local
+from django.core.cache.backends.locmem import LocMemCache
 
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.exceptions import JobCancelled, JobTimeout
@@ -25,10 +29,10 @@ ROUNDS = 50
 
 
 class BusyJob:
-    """A job function that uses a `Local` until it is interrupted, and then reports whether another thread can."""
+    """A job function that uses a lock until it is interrupted, and then reports whether another thread can."""
 
-    def __init__(self) -> None:
-        self._local = Local()
+    def __init__(self, call_with_lock: Callable[[], object]) -> None:
+        self._call_with_lock = call_with_lock
         self.started: SimpleQueue[None] = SimpleQueue()
         self.is_lock_free: SimpleQueue[bool] = SimpleQueue()
 
@@ -50,12 +54,18 @@ class BusyJob:
         pytest.fail("The job was not interrupted.")
 
     def _use_lock(self) -> None:
-        self._local.value = sum(range(20))
+        # A signal arrives one step after the check, and both steps must be outside protected code.
+        for _ in range(2):
+            sum(range(20))
+        self._call_with_lock()
 
 
-@pytest.fixture
-def body() -> BusyJob:
-    return BusyJob()
+@pytest.fixture(params=["Local", "LocMemCache"])
+def body(request: pytest.FixtureRequest) -> BusyJob:
+    """Only Python 3.14 can skip the exit of the cache's `with` statement."""
+    if request.param == "Local":
+        return BusyJob(partial(setattr, Local(), "value", 1))
+    return BusyJob(partial(LocMemCache(uuid4().hex, {}).set, "key", 1))
 
 
 def test_termination_leaves_lock_free(make_harness: MakeHarness, body: BusyJob) -> None:
