@@ -1,5 +1,6 @@
 """An interruption must not leave a lock held that Django's caches and translations share among all jobs."""
 
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -12,10 +13,12 @@ from uuid import uuid4
 import pytest
 from asgiref.local import Local
 from django.core.cache.backends.locmem import LocMemCache
+from django.db import connection
 
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.exceptions import JobCancelled, JobTimeout
 from django_pgqueue.jobs.running.claimed_job import AttemptOptions, StopReason
+from django_pgqueue.models import Job
 from django_pgqueue.worker.attempt import interrupts
 from django_pgqueue.worker.attempt.interrupts import InterruptScope, interrupt_timed_out_job
 from tests.worker.factories import make_claimed_job, make_lease
@@ -23,7 +26,7 @@ from tests.worker.pools.harness import SECONDS, MakeHarness, frequent_thread_swi
 
 __all__ = ["frequent_thread_switches", "make_harness"]  # the fixtures
 
-pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.usefixtures("frequent_thread_switches")]
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("frequent_thread_switches")]
 
 ROUNDS = 50
 
@@ -54,7 +57,7 @@ class BusyJob:
         pytest.fail("The job was not interrupted.")
 
     def _use_lock(self) -> None:
-        # A signal arrives one step after the check, and both steps must be outside protected code.
+        # A signal is handled at Python's next check for interrupts, so two in a row must be outside protected code.
         for _ in range(2):
             sum(range(20))
         self._call_with_lock()
@@ -62,12 +65,13 @@ class BusyJob:
 
 @pytest.fixture(params=["Local", "LocMemCache"])
 def body(request: pytest.FixtureRequest) -> BusyJob:
-    """Only Python 3.14 can skip the exit of the cache's `with` statement."""
+    """Return a job for each lock. Before Python 3.14, the cache's `with` statement needs no protection."""
     if request.param == "Local":
         return BusyJob(partial(setattr, Local(), "value", 1))
     return BusyJob(partial(LocMemCache(uuid4().hex, {}).set, "key", 1))
 
 
+@pytest.mark.slow
 def test_termination_leaves_lock_free(make_harness: MakeHarness, body: BusyJob) -> None:
     harness = make_harness(1)
     for _ in range(ROUNDS):
@@ -93,12 +97,14 @@ def run_with_timeout(body: BusyJob) -> None:
     assert body.is_lock_free.get_nowait()
 
 
+@pytest.mark.slow
 def test_timeout_in_thread_leaves_lock_free(body: BusyJob) -> None:
     with ThreadPoolExecutor(1) as executor:
         for _ in range(ROUNDS):
             executor.submit(run_with_timeout, body).result()
 
 
+@pytest.mark.slow
 def test_timeout_by_signal_leaves_lock_free(body: BusyJob) -> None:
     """A child process runs its jobs on the main thread, as this test does."""
     assert threading.current_thread() is threading.main_thread()
@@ -106,6 +112,7 @@ def test_timeout_by_signal_leaves_lock_free(body: BusyJob) -> None:
         run_with_timeout(body)
 
 
+@pytest.mark.slow
 def test_thread_that_moves_on_during_the_check_is_not_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its new frame has not been checked, and could hold the lock."""
     positions: SimpleQueue[str] = SimpleQueue()
@@ -133,3 +140,25 @@ def test_thread_that_moves_on_during_the_check_is_not_interrupted(monkeypatch: p
     proceed.put(None)
     thread.join(SECONDS)
     assert not was_raised
+
+
+def interrupt_this_thread(*args: object) -> None:
+    interrupts.raise_in_thread(threading.current_thread(), JobTimeout)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Earlier versions always exit a `with` statement.")
+def test_local_memory_cache_is_not_interrupted() -> None:
+    class Value:
+        def __reduce__(self) -> tuple[type, tuple[int]]:
+            interrupt_this_thread()
+            return int, (1,)
+
+    cache = LocMemCache(uuid4().hex, {})
+    cache.set("key", Value())
+    assert cache.get("key") == 1
+
+
+@pytest.mark.django_db
+def test_query_of_a_queryset_that_is_being_cached_is_interrupted() -> None:
+    with connection.execute_wrapper(interrupt_this_thread), pytest.raises(JobTimeout):
+        LocMemCache(uuid4().hex, {}).set("key", Job.objects.all())
