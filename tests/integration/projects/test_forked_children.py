@@ -23,7 +23,7 @@ pytestmark = [
 Run = Callable[..., list[str]]
 
 APP = """
-    import atexit, logging.handlers, multiprocessing, os, threading, time
+    import atexit, logging.handlers, multiprocessing, os, sys, threading, time
     from pathlib import Path
 
     from celery import Celery, signals
@@ -242,6 +242,9 @@ def test_after_fork_hooks_run(run: Run, command: str) -> None:
 
         def probe(number):
             logger.error("logged")
+            if "worker" in sys.argv:  # Celery's children exit without waiting for the queue's thread.
+                queue.close()
+                queue.join_thread()
             return hooks
     """
     assert sorted(run(command, source, notes_per_task=2)) == ["['forked']"] * 3 + ["logged"] * 3
