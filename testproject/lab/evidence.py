@@ -18,7 +18,6 @@ from .context import LEASE_SECONDS, LabEnvironment
 from .recorder import ScenarioLog
 
 FORMAT = 1
-SCHEMA = Path(__file__).with_name("evidence.schema.json")
 _SERVER_SETTINGS = (
     "server_version",
     "synchronous_commit",

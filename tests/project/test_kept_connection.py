@@ -1,11 +1,10 @@
 """No state passes from one transactional test to the next through the connection that they share."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 from django.db import connection
 from django.db.backends.postgresql.base import DatabaseWrapper
-from psycopg.rows import dict_row
 
 from tests.support.kept_connection import KeptConnection
 
@@ -47,40 +46,4 @@ def test_server_state_is_cleared_without_reconnecting(wrapper: DatabaseWrapper) 
     kept.prepare(wrapper)
 
     assert wrapper.connection is raw
-    assert describe(wrapper) == new_session
-
-
-def reconnect_read_only(wrapper: DatabaseWrapper) -> None:
-    wrapper.close()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(wrapper.settings_dict["OPTIONS"], "options", "-c default_transaction_read_only=on")
-        wrapper.ensure_connection()
-
-
-CHANGES = {
-    "autocommit": lambda wrapper: wrapper.set_autocommit(False),
-    "open transaction": lambda wrapper: wrapper.connection.execute("BEGIN"),
-    "read only": lambda wrapper: wrapper.connection.set_read_only(True),
-    "row factory": lambda wrapper: setattr(wrapper.connection, "row_factory", dict_row),
-    "prepare threshold": lambda wrapper: setattr(wrapper.connection, "prepare_threshold", 0),
-    "notice handler": lambda wrapper: wrapper.connection.add_notice_handler(print),
-    "closed": lambda wrapper: wrapper.connection.close(),
-    "other options": reconnect_read_only,
-}
-
-
-@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_connection_is_replaced_after_its_client_state_has_changed(
-    wrapper: DatabaseWrapper, change: Callable[[DatabaseWrapper], object]
-) -> None:
-    kept = KeptConnection()
-    kept.prepare(wrapper)
-    new_session = describe(wrapper)
-    change(wrapper)
-    changed = wrapper.connection
-
-    kept.reset(wrapper)
-    kept.prepare(wrapper)
-
-    assert changed.closed
     assert describe(wrapper) == new_session

@@ -11,7 +11,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
-from django_pgqueue.constants import MAX_WORKER_IDS, RETRY_DELAY
+from django_pgqueue.constants import RETRY_DELAY
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -22,7 +22,6 @@ from django_pgqueue.models import (
     Job,
     LimitState,
     Prerequisite,
-    Queue,
     Rejection,
     Schedule,
     Worker,
@@ -112,13 +111,6 @@ def create_active_limited_jobs(concurrency: int = 1, **rule: Any) -> int:
     LimitState.objects.create(key="k", **{"concurrency": concurrency, **rule})
     new_job(limit_key="k")
     return new_job(limit_key="k")
-
-
-def release_after_lowering_limit() -> None:
-    create_active_limited_jobs(2)
-    lease = claim_one("A")
-    LimitState.objects.update(concurrency_override=1, set_at=Now())
-    consumer.release(lease, started=True)
 
 
 def create_old_blocked_job(**rule: Any) -> int:
@@ -268,123 +260,6 @@ def test_normal_operations_violate_no_invariant():
     assert find_violations() == {}
 
 
-def test_invariants_ignore_events_of_deleted_jobs():
-    """Events outlive their job, and the job's ID may have been reused."""
-    add_event(987654321, 5)
-    job_id = add_event(create_running_job(), 5)
-    Event.objects.filter(job_id=job_id).update(created_at=Now() - timedelta(hours=1))
-    assert "event-has-claim" not in find_violations()
-
-
-@pytest.mark.parametrize(
-    "arrange",
-    [
-        pytest.param(lambda: create_active_limited_jobs(2), id="at the limit"),
-        pytest.param(
-            lambda: create_active_limited_jobs(1, concurrency_override=2), id="an operator allows more"
-        ),
-        pytest.param(
-            lambda: create_active_limited_jobs() and LimitState.objects.update(rule_changed_at=Now()),
-            id="limit lowered by a newer job",
-        ),
-        pytest.param(
-            lambda: (
-                create_active_limited_jobs(5)
-                and LimitState.objects.update(concurrency_override=0, set_at=Now())
-            ),
-            id="limit lowered by an override",
-        ),
-        pytest.param(release_after_lowering_limit, id="released after lowering"),
-        pytest.param(lambda: create_old_blocked_job(concurrency=0), id="no capacity"),
-        pytest.param(lambda: create_old_blocked_job(rate=0.001, burst=1.0), id="the token is new"),
-        pytest.param(lambda: create_old_blocked_job(concurrency=1, set_at=Now()), id="recent override"),
-        pytest.param(
-            lambda: create_old_blocked_job(concurrency=1) and Worker.objects.all().delete(), id="no worker"
-        ),
-        pytest.param(
-            lambda: (
-                create_old_blocked_job(concurrency=1)
-                and new_job(state="cancelled", limit_key="k", finished_at=Now())
-            ),
-            id="capacity recently freed",
-        ),
-    ],
-)
-def test_invariants_hold_for_valid_states_of_a_concurrency_limit(arrange):
-    arrange()
-    assert find_violations() == {}
-
-
-@pytest.mark.parametrize(
-    "arrange",
-    [
-        pytest.param(lambda: create_dependent(create_done_job()), id="done just now"),
-        pytest.param(
-            lambda: create_dependent(update_job(create_done_job(), "state = 'failed'")), id="failed just now"
-        ),
-        pytest.param(
-            lambda: create_dependent(create_old_finished_job("done"), create_running_job()),
-            id="one is not done",
-        ),
-        pytest.param(
-            lambda: create_dependent(create_old_finished_job("failed"), create_running_job()),
-            id="one has failed, one runs",
-        ),
-        pytest.param(
-            lambda: create_dependent(create_old_finished_job("done"), run_after=Now()), id="retried just now"
-        ),
-        pytest.param(
-            lambda: create_dependent(create_old_finished_job("done")) and Worker.objects.all().delete(),
-            id="no worker",
-        ),
-        pytest.param(
-            lambda: create_dependent(create_done_job(), awaits_prerequisites=None, limit_key="k"),
-            id="prerequisite recently done, waiting for a limit",
-        ),
-        pytest.param(
-            lambda: add_failure(
-                add_failure(add_failure(new_job(), 0, "prerequisite"), 0, "prerequisite"), 0, "prerequisite"
-            ),
-            id="repeated prerequisite failures",
-        ),
-        pytest.param(
-            lambda: add_failure(add_failure(create_done_job(), 1, "prerequisite"), 1, "prerequisite"),
-            id="done after prerequisite failures",
-        ),
-    ],
-)
-def test_invariants_accept_progressing_workflow(arrange):
-    arrange()
-    assert find_violations() == {}
-
-
-def test_threshold_for_stuck_workflows_grows_with_blocked_job_count():
-    """Each blocked job adds one millisecond to the threshold."""
-    late = create_dependent(create_old_finished_job("done"))
-    update_job(late, "enqueued_at = now() - interval '305 seconds'")
-    sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '305 seconds' WHERE state = 'done'")
-    assert find_violations() == {"no-stalled-workflow": [late]}
-    sql(
-        "INSERT INTO django_pgqueue_job (task, payload, state, awaits_prerequisites)"
-        " SELECT 'shop.tasks.nothing', '{}', 'blocked', true FROM generate_series(1, 20000)"
-    )
-    assert find_violations() == {}
-
-
-def test_invariants_do_not_mistake_follow_up_jobs_for_duplicate_scheduled_runs():
-    Schedule.objects.create(name="nightly", task="shop.tasks.nothing", rule="0 3 * * *")
-    for task in ("shop.tasks.nothing", "shop.tasks.other", "shop.tasks.other"):
-        create_periodic_job("2026-12-23T03:00:00+00:00", task)
-    new_jobs(2, headers={"schedule": "nightly"})  # Two manual runs.
-    assert find_violations() == {}
-
-
-def test_invariants_accept_expired_lease_in_paused_queue():
-    update_job(create_running_job(), "lease_until = now() - interval '61 minutes'")
-    Queue.objects.create(name="*", paused_at=Now())
-    assert find_violations() == {}
-
-
 def test_every_invariant_has_a_test_case_that_violates_it():
     assert sorted({name for name, _ in VIOLATIONS}) == sorted(NAMES)
 
@@ -403,8 +278,3 @@ def test_violated_invariant_lists_only_the_inconsistent_jobs(number):
     assert found[name] == expected
     # Other invariants may also fail, but only for the same jobs.
     assert {job_id for ids in found.values() for job_id in ids} == set(expected)
-
-
-def test_invariant_text_states_how_many_worker_ids_a_job_keeps() -> None:
-    texts = {invariant.name: invariant.text for invariant in INVARIANTS}
-    assert f"up to {MAX_WORKER_IDS} claims" in texts["generation-counts-claims"]

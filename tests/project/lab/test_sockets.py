@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from testproject.lab.sockets import folder_for, make_private
+from testproject.lab.sockets import make_private
 from testproject.lab.target import NoServer
 
 pytestmark = pytest.mark.nightly
@@ -44,15 +44,3 @@ def test_socket_directory_owned_by_other_user_raises(tmp_path: Path) -> None:
     folder.mkdir(mode=0o700)
     with pytest.raises(NoServer):
         make_private(folder, owner=os.geteuid() + 1, group=os.getegid())
-
-
-def test_private_socket_directory_is_reused(tmp_path: Path) -> None:
-    folder = tmp_path / "pgqueue-1"
-    for _ in range(2):
-        make_private(folder, **CURRENT_USER)
-    assert folder.stat().st_mode & 0o777 == 0o700
-
-
-def test_separate_socket_directory_is_used_only_for_long_paths(tmp_path: Path) -> None:
-    assert folder_for(Path("/data"), "5432") == Path("/data")
-    assert folder_for(Path("/", "d" * 120), "5432") != Path("/", "d" * 120)

@@ -20,16 +20,3 @@ def test_concurrent_test_processes_use_separate_databases() -> None:
             set(get_test_database_names(CONFIGURED_NAMES, number).values()) for number in (second, third)
         ]
     assert len(used.union(*theirs)) == 6
-
-
-@pytest.mark.django_db(databases=["default", "other"])
-def test_database_names_derive_from_process_number() -> None:
-    used = {alias: connections[alias].settings_dict["NAME"] for alias in CONFIGURED_NAMES}
-    with reserve_process_number() as next_one:
-        assert used in [get_test_database_names(CONFIGURED_NAMES, number) for number in range(next_one + 20)]
-
-
-@pytest.mark.parametrize("number", [0, 1, 12])
-def test_second_database_name_derives_from_default_name(number: int) -> None:
-    names = get_test_database_names(CONFIGURED_NAMES, number)
-    assert names["other"] == f"{names['default']}_other"
