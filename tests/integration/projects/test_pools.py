@@ -349,6 +349,7 @@ def test_children_start_under_django_configurations(site: Project) -> None:
         """
         from configurations import Configuration
 
+        globals().pop("MAILERS", None)  # Configuration defines the EMAIL_* settings, which conflict with MAILERS.
         Production = type("Production", (Configuration,), {"GREETING": "hello"})
         for name in [name for name in globals() if name.isupper()]:
             setattr(Production, name, globals()[name])

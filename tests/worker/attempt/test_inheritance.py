@@ -20,7 +20,7 @@ from django.urls import reverse
 from django_pgqueue import task
 from django_pgqueue.jobs.running.claimed_job import StopReason
 from django_pgqueue.testing import run_jobs
-from tests.worker.pools.harness import TIMEOUT, PoolHarness, acall_with_grace
+from tests.worker.pools.harness import SECONDS, TIMEOUT, PoolHarness, acall_with_grace
 
 
 class Cache(DummyCache):
@@ -116,23 +116,32 @@ def test_caches_are_discarded_after_a_timeout(harness: PoolHarness, timed_task: 
 
 def test_caches_are_freed_after_a_cancellation(harness: PoolHarness) -> None:
     """Django's Redis backend is part of a reference cycle too, and disconnects only when it is freed."""
+    started = threading.Semaphore(0)
 
     async def wait() -> None:
+        started.release()
         await asyncio.sleep(60)
 
     def cancel_a_job() -> None:
         (job,) = harness.submit(wait)
-        harness.wait(lambda: job.has_started_function, "the job has started")
+        assert started.acquire(timeout=SECONDS)
         job.request_stop(StopReason.CANCEL)
         harness.pool.interrupt(job)
         harness.wait_for_results(job)
+        # Forget the job, as the worker does once it has saved the outcome. On some versions of Python, the outcome's
+        # traceback leads to asgiref's frames, and through them to the job's context.
+        harness.wait(harness.registry.pop_pending_outcomes, "the outcome is pending")
+        harness.registry.remove([job.lease])
 
     cancel_a_job()  # The event loop keeps the context of the job that has started it.
     first = weakref.ref(get_cache_of_next_job(harness))
+    harness.wait(harness.registry.pop_pending_outcomes, "the outcome is pending")
     first().cycle = first()
     gc.collect()  # Only a full collection can free the cache from now on.
-    cancel_a_job()
-    cancel_a_job()  # The loop may still have referred to the previous job's context.
+    for _ in range(
+        3
+    ):  # The event loop remembers an interrupted job until it has handled the next interruption.
+        cancel_a_job()
     assert first() is None
 
 
