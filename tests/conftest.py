@@ -47,10 +47,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     Browser, nightly and release tests are deselected unless `-m` names their marker or is empty. A nightly parameter
     of a slow test has both markers, and `-m slow` must not select it.
 
-    A run that names its paths, such as `pytest tests/admin`, keeps a feature's further cases in the default tier.
+    A run that chooses its tests, such as `pytest tests/admin` or `pytest -k retry`, includes a feature's further cases.
     """
     mark_nightly_variants(items)
-    if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.getoption("keyword"):
         mark_further_cases_slow(items)
     expression = config.getoption("markexpr")
     for marker in ("browser", "nightly", "release"):
