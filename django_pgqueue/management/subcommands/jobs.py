@@ -54,6 +54,7 @@ from ..base import (
     format_table,
     get_database_alias,
     get_system_user,
+    is_broken_pipe_error,
     is_valid_postgres_text,
     usage_error,
 )
@@ -372,9 +373,9 @@ class Command(BasePgQueueCommand):
     def _report_changes_after_error(self, results: Counter[OperationResult]) -> Iterator[None]:
         try:
             yield
-        except (CommandError, BrokenPipeError):  # These occur before any change.
-            raise
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, CommandError) or is_broken_pipe_error(error):
+                raise  # These occur before any change.
             summary = summarize_operation_results(results.elements()) if results else "0 jobs changed"
             self.stderr.write(escape_unprintable(f"Stopped early: {summary}"))
             raise
