@@ -1,0 +1,84 @@
+"""Run `tests/windows/cases.py` with CPython for Windows under Wine, against a PostgreSQL server on Linux.
+
+Run `python -m tests.project.nightly.wine [PYTEST_OPTION ...]`, with `wine` and `micromamba` on the PATH. The tests use
+the current Python version, and the exit code is pytest's. Wine is slow under load, so run it alone.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from testproject import embedded
+
+ROOT = Path(__file__).parents[3]
+TIMEOUT_SECONDS = 1200
+# pip evaluates environment markers for this machine, so it would omit colorama and tzdata.
+REQUIREMENTS = "aiosmtpd colorama pytest-django pytest-timeout tzdata"
+MIGRATE = "-m django migrate -v0 --settings tests.windows.settings"
+PYTEST = "-m pytest tests/windows/cases.py --ds tests.windows.settings --noconftest -o addopts= -v"
+WINE_ENVIRONMENT = {
+    "WINEDEBUG": "-all",
+    # Disable the installers of Mono and Gecko, the crash dialog, and WMI, whose use by Python crashes Wine 8.
+    "WINEDLLOVERRIDES": "mscoree,mshtml,winedbg.exe,wbemprox=",
+}
+
+
+def main() -> None:
+    """Install Python and run the tests in a temporary directory."""
+    with TemporaryDirectory(prefix="wine-") as name:
+        folder = Path(name)
+        folder.chmod(0o755)  # PostgreSQL may run as another user.
+        sys.exit(run_tests(install_python(folder / "python"), folder, sys.argv[1:]))
+
+
+def install_python(prefix: Path) -> Path:
+    """Install CPython for Windows, this package and the tests' requirements. Return the path of python.exe."""
+    version = f"{sys.version_info.major}.{sys.version_info.minor}"
+    create = f"micromamba create -q -y --platform win-64 -c conda-forge --override-channels python={version}"
+    subprocess.run([*create.split(), "--prefix", prefix], check=True)
+    install = f"-m pip install -q --platform win_amd64 --only-binary :all: {REQUIREMENTS}"
+    package = f"{ROOT}[binary,celery,metrics,otel]"
+    subprocess.run(
+        [sys.executable, *install.split(), package, "--target", prefix / "Lib/site-packages"], check=True
+    )
+    return prefix / "python.exe"
+
+
+def run_tests(python: Path, folder: Path, options: list[str]) -> int:
+    """Run the commands of the workflow's Windows job, and return pytest's exit code."""
+    with run_postgresql(folder / "postgresql") as url:
+        env = {
+            **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PG"))},
+            **WINE_ENVIRONMENT,
+            "WINEPREFIX": str(folder / "wine"),
+            "SITE_DATABASE_URL": url,
+        }
+        run = partial(subprocess.run, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)
+        try:
+            run(["wine", "winecfg", "-v", "win10"], check=True)
+            run(["wine", python, *MIGRATE.split()], check=True)
+            return run(["wine", python, *PYTEST.split(), *options]).returncode
+        finally:
+            run(["wineserver", "--kill"])  # Ends only the processes of WINEPREFIX.
+
+
+@contextmanager
+def run_postgresql(folder: Path) -> Iterator[str]:
+    """Run a new server and yield its URL. It listens on TCP, because Wine has no Unix sockets."""
+    with closing(embedded.get_server(folder)) as server:
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            server.tcp = unused.getsockname()[1]
+        server.start()
+        yield f"postgres://postgres@127.0.0.1:{server.tcp}/{server.database}"
+
+
+if __name__ == "__main__":
+    main()
