@@ -138,9 +138,9 @@ def test_caches_are_freed_after_a_cancellation(harness: PoolHarness) -> None:
     harness.wait(harness.registry.pop_pending_outcomes, "the outcome is pending")
     first().cycle = first()
     gc.collect()  # Only a full collection can free the cache from now on.
-    for _ in range(
-        3
-    ):  # The event loop remembers an interrupted job until it has handled the next interruption.
+    # The event loop remembers the first of these jobs until it has handled the second cancellation, which can be
+    # after that job's garbage collection. The third collection is certain to free the cache.
+    for _ in range(3):
         cancel_a_job()
     assert first() is None
 
