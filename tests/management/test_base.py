@@ -75,7 +75,7 @@ def test_unknown_database_alias_is_usage_error() -> None:
     assert excinfo.value.returncode == 2
 
 
-@pytest.mark.nightly
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_buffered", [True, False])
 def test_closed_stdout_pipe_exits_quietly(is_buffered: bool) -> None:
     reader, writer = os.pipe()
