@@ -109,8 +109,7 @@ class CrossDatabaseWrite(RuntimeError):
     """
 
 
-# The worker injects these into a job's thread at an arbitrary point, so they do not indicate an error in the
-# code that was interrupted.
+# These stop a job from outside, so they do not indicate an error in the code that was interrupted.
 INTERRUPTIONS = (JobTimeout, JobCancelled)
 # Exceptions that determine the outcome of an attempt instead of being handled as ordinary errors.
 CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)

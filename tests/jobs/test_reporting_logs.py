@@ -39,10 +39,10 @@ def fail_twice() -> None:
     raise LookupError("not yet")
 
 
-@task(max_attempts=1, timeout=timedelta(milliseconds=100))
-def run_too_long() -> None:
+@task(max_attempts=1, timeout=timedelta(milliseconds=100), takes_context=True)
+def run_too_long(context: JobContext) -> None:
     while True:
-        sum(range(100))
+        context.check()
 
 
 @task

@@ -201,10 +201,11 @@ def spin_too_long(context: JobContext) -> None:
         sum(number for number in range(50))
 
 
-@task(timeout=timedelta(seconds=0.1), max_attempts=1)
-def spin_until_timeout() -> None:
+@task(takes_context=True, timeout=timedelta(seconds=0.1), max_attempts=1)
+def spin_until_timeout(context: JobContext) -> None:
     while True:
         threading.Event().wait(0.0001)  # Repeatedly acquires and releases a lock.
+        context.check()
 
 
 @task(takes_context=True, timeout=SHORT_TIMEOUT, max_attempts=1)

@@ -11,6 +11,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 
 from django_pgqueue import JobContext, JobTimeout, task
+from django_pgqueue.log import CURRENT_JOB
 from tests.integration.processes.notes import note, wait_for_gate
 from tests.worker.tasks import insert_effect
 
@@ -26,7 +27,7 @@ def run_query(seconds: float = 300) -> None:
 
 
 ACTIVITIES = {
-    "python": lambda: time.sleep(0.01),
+    "python": lambda: (time.sleep(0.01), CURRENT_JOB.get().raise_if_timed_out()),
     "system call": lambda: time.sleep(300),
     "query": run_query,
     "short queries": lambda: run_query(0),
@@ -58,14 +59,14 @@ async def aclean_up(context: JobContext, activity: str) -> None:
 @task(**OPTIONS, transactional=True)
 def ignore_timeout_in_transaction(context: JobContext) -> None:
     with suppress(JobTimeout):
-        wait_for_gate("never")
+        run_query()
     insert_effect(context, "completion")
 
 
 @task(**OPTIONS)
 def reach_soft_timeout(context: JobContext, survive: bool) -> None:
     with suppress(SoftTimeout) if survive else nullcontext():
-        wait_for_gate("never")
+        run_query()
     with context.complete():
         insert_effect(context, "completion")
 
@@ -77,7 +78,7 @@ object.__setattr__(reach_soft_timeout, "soft_timeout_error", SoftTimeout)
 @task(**OPTIONS)
 def clean_up_slowly(context: JobContext) -> None:
     try:
-        wait_for_gate("never")
+        run_query()
     finally:
         note("cleaning up", job=context.job_id)
         wait_for_gate("never")

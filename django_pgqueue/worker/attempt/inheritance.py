@@ -20,7 +20,6 @@ from django.urls import get_script_prefix, set_script_prefix
 
 from ...compat import task_backends
 from ...conf import get_forced_script_prefix
-from ...exceptions import INTERRUPTIONS
 from ...jobs.running.claimed_job import ClaimedJob
 from ...log import log_extra, logger
 from ...tasks.registry import get_task_provider
@@ -103,8 +102,6 @@ def _close_caches(job: ClaimedJob) -> bool:
     for cache in caches.all(initialized_only=True):
         try:
             cache.close()
-        except INTERRUPTIONS:  # The job was terminated just as it finished.
-            raise
         except Exception:
             are_closed = False
             logger.exception(

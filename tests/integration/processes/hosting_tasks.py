@@ -100,6 +100,7 @@ def log_forever(context: JobContext) -> None:
     try:
         while True:
             chatty_logger.warning("Still working.")
+            context.check()
     except JobTimeout:
         note("timed out", job=context.job_id)
         raise

@@ -138,7 +138,9 @@ def record_timeout(context: JobContext) -> None:
     """Block until JobTimeout is raised, and record the timeout."""
     note("started", job=context.job_id, generation=context.generation)
     try:
-        wait_for_gate("never", seconds=60)
+        while True:
+            context.check()
+            time.sleep(0.02)
     except JobTimeout:
         note("timed out", job=context.job_id)
         raise

@@ -98,7 +98,7 @@ def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: Proc
 
 
 @pytest.mark.compat
-@pytest.mark.parametrize(("pool", "grace"), [("threads", 60), ("threads", 0), ("processes", 60)])
+@pytest.mark.parametrize(("pool", "grace"), [("threads", 60), ("threads", 0)])
 def test_timeout_interrupts_job_only_between_logging_calls(
     harness: ProcessHarness, pool: str, grace: int
 ) -> None:

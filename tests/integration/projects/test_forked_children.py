@@ -250,7 +250,7 @@ def test_after_fork_hooks_run(run: Run, command: str) -> None:
     assert sorted(run(command, source, notes_per_task=2)) == ["['forked']"] * 3 + ["logged"] * 3
 
 
-def test_child_replaces_its_caches_after_a_soft_time_limit(run: Run) -> None:
+def test_child_is_replaced_after_a_soft_time_limit(run: Run) -> None:
     source = """
         from celery.exceptions import SoftTimeLimitExceeded
         from django.core.cache import caches
@@ -265,9 +265,9 @@ def test_child_replaces_its_caches_after_a_soft_time_limit(run: Run) -> None:
                     time.sleep(0.01)
             except SoftTimeLimitExceeded:
                 pass
-            return clients.index(clients[-1])
+            return len(clients)
     """
-    assert run(f"{OURS} --max-tasks-per-child=9", source, count=4) == ["0", "0", "2", "2"]
+    assert run(f"{OURS} --max-tasks-per-child=9", source, count=4) == ["1", "2", "1", "2"]
 
 
 @both_workers

@@ -33,10 +33,11 @@ TASKS = """
         raise LookupError
 
 
-    @task(max_attempts=1, timeout=timedelta(seconds=0.5), timeout_grace=timedelta(seconds=30))
-    def slow():
+    @task(max_attempts=1, timeout=timedelta(seconds=0.5), timeout_grace=timedelta(seconds=30), takes_context=True)
+    def slow(context):
         log("slow")
         while True:
+            context.check()
             time.sleep(0.01)
 
 

@@ -19,6 +19,7 @@ from django.urls import reverse
 
 from django_pgqueue import task
 from django_pgqueue.jobs.running.claimed_job import StopReason
+from django_pgqueue.log import CURRENT_JOB
 from django_pgqueue.testing import run_jobs
 from tests.worker.pools.harness import SECONDS, TIMEOUT, PoolHarness, acall_with_grace
 
@@ -102,6 +103,7 @@ def test_error_from_close_is_logged_and_replaces_the_caches(
 def spin(index: int) -> None:
     while True:
         time.sleep(0.01)
+        CURRENT_JOB.get().raise_if_timed_out()
 
 
 @pytest.mark.slow

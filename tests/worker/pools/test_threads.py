@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.exceptions import JobCancelled, Snooze
+from django_pgqueue.exceptions import Snooze
 from django_pgqueue.log import CURRENT_JOB
 from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
@@ -94,23 +94,12 @@ def test_pool_has_room_for_next_job_as_soon_as_job_has_ended(
 
 def test_terminating_hung_job_makes_room_for_exactly_one_more_job(make_harness: MakeHarness) -> None:
     harness = make_harness(1)
-    started, stubborn = threading.Event(), threading.Event()
-
-    def ignore_interruption() -> None:
-        try:
-            started.set()
-            while not harness.gate.is_set():
-                threading.Event().wait(0.01)
-        except JobCancelled:
-            stubborn.set()
-            harness.gate.wait()
-
-    (job,) = harness.submit(ignore_interruption)
+    started = threading.Event()
+    (job,) = harness.submit(lambda: (started.set(), harness.gate.wait()))
     assert started.wait(SECONDS)
     harness.supervisor.cancel(job, forced=True)
     harness.pool.terminate(job)
     assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
-    assert stubborn.wait(SECONDS)
 
     harness.run(noop)
     harness.gate.set()

@@ -14,8 +14,8 @@ def note(key, what, **facts):
         stream.write(json.dumps({"key": key, "what": what, "pid": os.getpid(), **facts}, default=repr) + "\n")
 
 
-def wait_at_gate(key):
+def wait_at_gate(key, pause=lambda: time.sleep(0.01)):
     """Note "waiting", and return once the test has called `Site.open_gate(key)`."""
     note(key, "waiting")
     while not (FOLDER / f"gate-{key}").exists():
-        time.sleep(0.01)
+        pause()

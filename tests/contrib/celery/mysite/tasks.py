@@ -3,6 +3,7 @@
 import logging
 import os
 import sys
+import threading
 import time
 from contextlib import nullcontext, suppress
 
@@ -343,7 +344,10 @@ def return_unserializable():
 def spin(key, on_soft_limit="raise"):
     note(key, "started")
     try:
-        wait_at_gate(key)
+        if threading.current_thread() is threading.main_thread():
+            wait_at_gate(key)
+        else:  # In a thread, a soft limit interrupts only queries.
+            wait_at_gate(key, lambda: connection.cursor().execute("SELECT pg_sleep(0.01)"))
     except SoftTimeLimitExceeded:
         note(key, "soft limit")
         if on_soft_limit == "return":
