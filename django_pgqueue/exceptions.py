@@ -22,7 +22,7 @@ class LeaseLost(Exception):
         super().__init__(f"generation {generation} no longer owns job {job_id}{reason}")
 
 
-class JobCancelled(Exception):
+class JobCancelled(BaseException):
     """Raised inside a running job after its cancellation was requested.
 
     Args:
@@ -85,8 +85,8 @@ class Retry(Exception):
         super().__init__("try again" if after is None else f"try again in {after}")
 
 
-class JobTimeout(Exception):
-    """Raised inside a job that has run for longer than its timeout."""
+class JobTimeout(BaseException):
+    """Raised inside a job that has run for longer than its timeout. `except Exception` does not catch it."""
 
 
 class JobCrashed(Exception):

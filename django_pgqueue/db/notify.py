@@ -13,9 +13,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 
-from django.db import connections, transaction
+from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import Literal
 
@@ -92,7 +93,7 @@ def _notify_on_commit(channel: str, using: str, queue: str, key: str | None) -> 
         _is_notification_throttled(using, channel, queue) or not connection.get_autocommit()
     ):
         return  # on_commit() is unavailable without autocommit. Polling finds the job.
-    connection.on_commit(_build_notify_callback(channel, using, queue, key), robust=True)
+    connection.on_commit(_build_notify_callback(channel, using, queue, key))
 
 
 @lru_cache(maxsize=32)
@@ -101,7 +102,6 @@ def _build_notify_callback(channel: str, using: str, queue: str, key: str | None
 
     The callback is cached, so that a transaction that enqueues many jobs does not create one per job.
     """
-    # Avoid partial(): if it raises, Django 5.2 fails while logging the error and raises into the caller.
     return lambda: _notify_unless_throttled(channel, using, queue, key)
 
 
@@ -118,9 +118,10 @@ def _notify_unless_throttled(channel: str, using: str, queue: str, key: str | No
             _sent_at.clear()
         _sent_at[using, channel, queue] = time.monotonic()
     payload = queue if key is None else f"{queue}{KEY_SEPARATOR}{key}"
-    _send_notification(
-        f"{channel}, {Literal(payload).as_string()}" if payload else channel, connections[using]
-    )
+    with suppress(Error):  # Polling finds the job. `robust=True` would also swallow the caller's time limit.
+        _send_notification(
+            f"{channel}, {Literal(payload).as_string()}" if payload else channel, connections[using]
+        )
 
 
 def _send_notification(channel: str, connection: BaseDatabaseWrapper) -> None:
