@@ -521,7 +521,7 @@ def _check_connection_pool_sizes() -> Iterable[CheckMessage]:
         )
         yield Warning(
             text % {"alias": alias, "size": size, "slots": slots, "waiting": slots - size},
-            hint="Set max_size to at least the workers' --concurrency, or omit it so that workers size the pool.",
+            hint="Set max_size to at least the workers' --concurrency, or omit it so that workers bypass the pool.",
             id="django_pgqueue.W010",
         )
 

@@ -21,7 +21,7 @@ from psycopg.pq import Format
 from .driver import StaleStatementRetryCursor
 from .hosts import prefer_last_primary
 from .session_state import get_session
-from .sessions import STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
+from .sessions import OPTIONS_OVERRIDE, STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
 from .sql import OWN_STATEMENT, fetch_all
 
 
@@ -157,10 +157,10 @@ def enable_prepared_statements(alias: str) -> bool:
     return True
 
 
-def configure_thread_connections(name: str, *, use_pool: bool = True) -> None:
+def configure_thread_connections(name: str, *, use_pool: bool = False) -> None:
     """Enable autocommit and set `application_name` for the connections that this thread opens from now on.
 
-    Without `use_pool`, these connections bypass Django's pool.
+    A slot passes `use_pool`, to share Django's pool if that has fewer connections than the process has slots.
     """
     for alias in connections:
         if connections[alias].vendor == "postgresql":
@@ -168,8 +168,8 @@ def configure_thread_connections(name: str, *, use_pool: bool = True) -> None:
             prefer_last_primary(wrapper)
             wrapper.settings_dict["AUTOCOMMIT"] = True  # Overrides DATABASES.
             options = wrapper.settings_dict["OPTIONS"]
-            if not (use_pool and options.get("pool")):
-                options.pop("pool", None)
+            options["pool"] = OPTIONS_OVERRIDE.slot_pools.get(alias) if use_pool else None
+            if not options["pool"]:
                 options["application_name"] = name[:63]
 
 

@@ -1,7 +1,7 @@
 """Configure and track the PostgreSQL sessions that a worker process opens.
 
-Server-side timeouts end a session whose client has disappeared. This module also adjusts and checks Django's
-connection pools for use in a worker.
+Server-side timeouts end a session whose client has disappeared. In a worker, Django's connection pool serves only
+slots that outnumber its `max_size`. Other threads bypass it, so the threads that a task starts cannot use it up.
 """
 
 from __future__ import annotations
@@ -332,51 +332,12 @@ def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, tim
         )
 
 
-def get_configured_pool_size(options: Mapping[str, Any]) -> int | None:
-    """Return the connection pool's `max_size` from a database's OPTIONS, or None if it is not set."""
-    pool = options.get("pool")
-    size = pool.get("max_size") if isinstance(pool, Mapping) else None
-    return int(size) if size else None
-
-
 def find_undersized_pools(slots: int) -> Iterator[tuple[str, int]]:
     """Yield `(alias, max_size)` for each connection pool configured with fewer than `slots` connections."""
     for alias in connections:
-        size = get_configured_pool_size(connections.settings[alias].get("OPTIONS", {}))
-        if size is not None and size < slots:
+        pool = connections.settings[alias].get("OPTIONS", {}).get("pool")
+        if isinstance(pool, Mapping) and (size := pool.get("max_size")) and size < slots:
             yield alias, size
-
-
-# The size of a psycopg_pool pool with `"pool": True`.
-DEFAULT_POOL_SIZE = 4
-
-
-def estimate_job_connections(using: str, *, slots: int) -> int:
-    """Return how many connections to a database one process can keep open for `slots` concurrent jobs."""
-    pool = add_connection_pool_options(connections.settings[using]["OPTIONS"], slots=slots).get("pool")
-    if not pool:
-        return slots
-    return int(min(pool["max_size"], max(pool.get("min_size", DEFAULT_POOL_SIZE), slots + 1)))
-
-
-def add_connection_pool_options(options: Mapping[str, Any], *, slots: int) -> dict[str, Any]:
-    """Return a copy of a database's OPTIONS, with its connection pool configured for use in a worker.
-
-    The pool resets changed sessions. Unless `max_size` is set explicitly, the pool is also made large
-    enough for `slots` concurrent jobs. OPTIONS without a pool are copied unchanged.
-    """
-    pool = options.get("pool")
-    if not pool:
-        return dict(options)
-    pool_options: dict[str, Any] = {} if pool is True else dict(pool)
-    if get_configured_pool_size(options) is None:
-        pool_options["max_size"] = max(
-            pool_options.get("min_size", DEFAULT_POOL_SIZE), slots + 1
-        )  # The extra connection is for signal receivers.
-    return {
-        **options,
-        "pool": {**pool_options, "reset": _build_pool_reset_callback(pool_options.get("reset"))},
-    }
 
 
 def _build_pool_reset_callback(
@@ -413,31 +374,37 @@ def close_connection_pools() -> None:
 
 
 class _DatabaseOptionsOverride:
-    """Add keepalive and pool options to all PostgreSQL databases while a worker is running in this process."""
+    """Add keepalive options to all PostgreSQL databases, and reserve their pools for slots, while a worker runs."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._workers = 0
         self._original_options: dict[str, dict[str, Any]] = {}
+        self.slot_pools: dict[str, dict[str, Any]] = {}  # The "pool" option for slots, by database alias.
 
     def enable(self, slots: int) -> None:
-        """Override the databases' OPTIONS, sizing connection pools for `slots` concurrent jobs."""
+        """Override the databases' OPTIONS for a process that runs `slots` concurrent jobs."""
         with self._lock:
             self._workers += 1
             if self._workers > 1:
                 return
             close_connection_pools()
+            self.slot_pools = {}
+            undersized = dict(find_undersized_pools(slots))
             for alias in connections:
                 if connections[alias].vendor == "postgresql":
                     shared = connections.settings[alias]  # Shared by the connections of all threads.
-                    self._original_options[alias] = shared["OPTIONS"]
-                    # This thread's own connection may be a copy with other settings, such as no pool.
-                    wrapper = connections.create_connection(alias)
-                    shared["OPTIONS"] = add_connection_pool_options(
-                        {**KEEPALIVE_OPTIONS, **shared["OPTIONS"]}, slots=slots
-                    )
-                    with suppress(ImproperlyConfigured):
-                        install_pool_health_check(wrapper.pool)  # type: ignore[attr-defined]
+                    options = self._original_options[alias] = shared["OPTIONS"]
+                    shared["OPTIONS"] = {**KEEPALIVE_OPTIONS, **options, "pool": None}
+                    if alias in undersized:
+                        self._create_slot_pool(alias, options["pool"])
+
+    def _create_slot_pool(self, alias: str, options: Mapping[str, Any]) -> None:
+        self.slot_pools[alias] = {**options, "reset": _build_pool_reset_callback(options.get("reset"))}
+        wrapper = connections.create_connection(alias).copy()
+        wrapper.settings_dict["OPTIONS"]["pool"] = self.slot_pools[alias]
+        with suppress(ImproperlyConfigured):  # Raised again when the database is used.
+            install_pool_health_check(wrapper.pool)  # type: ignore[attr-defined]
 
     def disable(self) -> None:
         """Restore the original OPTIONS when the last worker in this process stops."""

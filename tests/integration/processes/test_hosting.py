@@ -45,29 +45,16 @@ SMALL_POOL = {
     "database": {"CONN_MAX_AGE": 0},
     "options": {"pool": {"min_size": 1, "max_size": 2, "timeout": 1}},
 }
-LEAK_MESSAGE = "Call django.db.connections.close_all() at the end of each such thread."
 
 
 @pytest.mark.compat
-def test_worker_exits_with_error_when_tasks_have_leaked_its_connection_pool(harness: ProcessHarness) -> None:
-    """An older job that is still running, and that holds one connection, must not hide the leak."""
-    worker = harness.worker("--lease", "60", "--shutdown-timeout", "0", settings=SMALL_POOL)
-    harness.enqueue(f"{TASKS}.use_database", "never")
-    harness.wait_note("connected")
-    harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 1), "done")
-    jobs = [harness.enqueue(f"{TASKS}.use_database") for _ in range(10)]
-    assert worker.wait() == 1
-    assert worker.output.count(LEAK_MESSAGE) == 1
-    assert [harness.failures(job) for job in jobs] == [[]] * 10
-
-
-def test_child_is_replaced_when_tasks_have_leaked_its_connection_pool(harness: ProcessHarness) -> None:
-    harness.enqueue(f"{TASKS}.leak_connections", 2)
+@both_pools
+def test_threads_of_a_task_cannot_use_up_the_connection_pool(harness: ProcessHarness, pool: str) -> None:
+    worker = harness.worker("--pool", pool, "--concurrency", "3", "--lease", "60", settings=SMALL_POOL)
+    harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 3), "done")
     job = harness.enqueue(f"{TASKS}.use_database")
-    worker = harness.worker("--pool", "processes", "--concurrency", "1", "--lease", "60", settings=SMALL_POOL)
     harness.wait_state(job, "done")
-    assert worker.output.count(LEAK_MESSAGE) == 1
-    assert harness.failures(job) == []
+    assert (harness.brief(job), worker.returncode) == (("done", 1, 1), None)
 
 
 def test_worker_keeps_running_while_running_jobs_use_whole_connection_pool(harness: ProcessHarness) -> None:
@@ -79,7 +66,7 @@ def test_worker_keeps_running_while_running_jobs_use_whole_connection_pool(harne
     worker.wait_for(lambda: worker.output.count("no database connection available") >= 2, seconds=60)
     harness.open("end")
     harness.wait_all_done(3)
-    assert LEAK_MESSAGE not in worker.output and worker.returncode is None
+    assert worker.returncode is None
 
 
 def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: ProcessHarness) -> None:
@@ -94,7 +81,7 @@ def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: Proc
     finally:
         harness.sql(f"ALTER DATABASE {database} ALLOW_CONNECTIONS true", url=maintenance_url)
     harness.wait_state(job, "done")
-    assert LEAK_MESSAGE not in worker.output and worker.returncode is None
+    assert worker.returncode is None
 
 
 @pytest.mark.compat

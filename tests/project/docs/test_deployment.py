@@ -106,18 +106,15 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert "sometimes" in message
 
 
-ROWS = re.findall(r"^\| `--pool (\w+)` \| (.+?) \| ([\w +*,()]+) \|$", PAGE, re.MULTILINE)
 CONNECTIONS = "pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("pool", "option", "formula"), ROWS)
-def test_connection_count_matches_documented_formula(
-    harness: ProcessHarness, pool: str, option: str, formula: str
-) -> None:
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_connection_count_matches_documented_formula(harness: ProcessHarness, pool: str) -> None:
     """Count all new connections, because idle pooled connections have no application name."""
     slots = 5
-    options = {} if option == "Not set" else {"pool": json.loads(option.strip("`").lower())}
+    options = {"pool": True}
     before = harness.sql(f"SELECT array_agg(pid) AS pids FROM {CONNECTIONS}")[0]["pids"]
 
     def count() -> int:
@@ -130,8 +127,7 @@ def test_connection_count_matches_documented_formula(
     harness.wait(lambda: count() == 3, "the worker has opened its three connections")
     for job in [harness.enqueue("ask", "end") for _ in range(slots)]:
         harness.wait_note("asked", job)
-    limit = eval(formula, {"N": slots, "max": max})
-    minimum = limit - 1 if "True" in option and pool == "threads" else limit  # Signal receivers use one.
+    limit = minimum = 3 + slots
     harness.wait(lambda: count() >= minimum, lambda: f"{minimum} connections, not {count()}")
     harness.assert_remains_true(lambda: count() <= limit, 2, f"no more than {limit}")
     harness.open("end")

@@ -1,13 +1,11 @@
 """Tests for the startup warning about `max_connections`."""
 
-from typing import Any
 from unittest import mock
 
 import psycopg
 import pytest
-from django.db import OperationalError, connections
+from django.db import OperationalError
 
-from django_pgqueue.db.sessions import estimate_job_connections
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.worker.loop.loop import WorkerLoop
 from tests.support.harness import ProcessHarness
@@ -58,29 +56,7 @@ def test_worker_behind_pooler_is_silent(limit: int, caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pool", "warning_count"), [("threads", 0), ("processes", 1)])
-def test_connection_pool_is_counted_once_per_process(
-    harness: ProcessHarness, limit: int, pool: str, warning_count: int
-) -> None:
-    # Without jobs, the pool stays closed.
-    options = {"pool": {"min_size": limit // 4, "max_size": limit // 4}}
-    worker = harness.worker("--batch", "--pool", pool, "-c", "2", settings={"options": options}, wait=False)
-    assert worker.wait() == 0
-    assert worker.output.count("max_connections") == warning_count
-
-
-@pytest.mark.parametrize(
-    ("pool_options", "slots", "expected"),
-    [
-        (None, 200, 200),
-        (True, 200, 201),
-        (True, 1, 4),
-        ({"min_size": 2}, 200, 201),
-        ({"max_size": 10}, 200, 10),
-        ({"max_size": 500}, 8, 9),
-        ({"min_size": 1, "max_size": 1}, 1, 1),
-    ],
-)
-def test_estimate_follows_the_pool_size(pool_options: Any, slots: int, expected: int) -> None:
-    with mock.patch.dict(connections.settings["default"], OPTIONS={"pool": pool_options}):
-        assert estimate_job_connections("default", slots=slots) == expected
+def test_small_connection_pool_prevents_the_warning(harness: ProcessHarness, limit: int) -> None:
+    flags = ("--batch", "-c", str(limit // 2))
+    worker = harness.worker(*flags, settings={"options": {"pool": {"max_size": 4}}}, wait=False)
+    assert (worker.wait(), worker.output.count("max_connections")) == (0, 0)
