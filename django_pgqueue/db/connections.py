@@ -19,7 +19,6 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from .driver import StaleStatementRetryCursor
-from .hosts import prefer_last_primary
 from .session_state import get_session
 from .sessions import OPTIONS_OVERRIDE, STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
 from .sql import OWN_STATEMENT, fetch_all
@@ -49,7 +48,6 @@ def use_dedicated_connection(
         wrapper.settings_dict["OPTIONS"]["connect_timeout"] = min(limit, connect_timeout)
     wrapper.settings_dict["CONN_MAX_AGE"] = None
     wrapper.settings_dict["AUTOCOMMIT"] = True
-    prefer_last_primary(wrapper)
     connections[alias].close()
     connections[alias] = wrapper
     return wrapper
@@ -165,7 +163,6 @@ def configure_thread_connections(name: str, *, use_pool: bool = False) -> None:
     for alias in connections:
         if connections[alias].vendor == "postgresql":
             wrapper = connections[alias] = connections[alias].copy()
-            prefer_last_primary(wrapper)
             wrapper.settings_dict["AUTOCOMMIT"] = True  # Overrides DATABASES.
             options = wrapper.settings_dict["OPTIONS"]
             options["pool"] = OPTIONS_OVERRIDE.slot_pools.get(alias) if use_pool else None
@@ -279,7 +276,6 @@ def discard_connection(alias: str) -> None:
     old = connections[alias]
     lost_pid = force_close_connection(old)
     fresh = connections[alias] = old.copy()
-    prefer_last_primary(fresh)
     if lost_pid is not None:
         fresh.settings_dict[STALE_PID_KEY] = lost_pid
     fresh.execute_wrappers = old.execute_wrappers
@@ -314,9 +310,7 @@ def use_temporary_connection(alias: str) -> Iterator[BaseDatabaseWrapper]:
 
 def copy_connection(alias: str) -> BaseDatabaseWrapper:
     """Return another connection to the database `alias`, which opens on first use. The caller must close it."""
-    wrapper = connections[alias].copy()
-    prefer_last_primary(wrapper)
-    return wrapper
+    return connections[alias].copy()
 
 
 @contextmanager
