@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
-from django.db import ProgrammingError, connections, transaction
+from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import IsolationLevel
 from psycopg.adapt import Loader
@@ -88,25 +88,6 @@ def has_active_query(alias: str, pids: list[int], names: list[str]) -> bool:
         return bool(is_active)
     finally:
         close_all_connections()
-
-
-# Reads no table and takes no lock. A transaction ID also identifies a backend behind a pooler.
-_ABORT_TRANSACTIONS = """
-    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-    WHERE backend_xid IN (SELECT id::xid8::xid FROM unnest(%s::text[]) AS id) AND query <> 'COMMIT'
-"""
-
-
-def abort_transactions(alias: str, transaction_ids: list[int]) -> None:
-    """Roll back the transactions that are still open and are not committing, by terminating their sessions.
-
-    This needs no help from their clients, which may be waiting for a long query or holding the GIL. Nothing happens if
-    the database user may not call `pg_terminate_backend()`.
-    """
-    with suppress(ProgrammingError), transaction.atomic(using=alias), connections[alias].cursor() as cursor:
-        # With `assume_role`, the sessions still belong to the login role.
-        cursor.execute("SET LOCAL ROLE NONE")
-        cursor.execute(_ABORT_TRANSACTIONS, [list(map(str, transaction_ids))])
 
 
 class BinaryCursor(StaleStatementRetryCursor):

@@ -1,6 +1,5 @@
 """Tasks that are in a fenced block at the shutdown timeout. Their writes are rows of `process_audit`."""
 
-import ctypes
 from itertools import count
 
 from asgiref.sync import sync_to_async
@@ -41,13 +40,6 @@ def wait_in_outer_transaction(context: JobContext) -> None:
         with context.fence():
             write(context)
         wait_for_gate("end")
-
-
-@task(takes_context=True)
-def hold_gil_in_block(context: JobContext) -> None:
-    with context.fence():
-        write(context)
-        ctypes.PyDLL(None).sleep(60)
 
 
 @task(takes_context=True)

@@ -21,8 +21,7 @@ def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float 
 
 @pools
 def test_open_block_is_rolled_back_and_its_job_is_released(harness: ProcessHarness, pool: str) -> None:
-    tasks = ["run_long_query", "await_block", "wait_in_outer_transaction"]
-    tasks.append("hold_gil_in_block" if pool == "processes" else "wait_in_block")
+    tasks = ["run_long_query", "await_block", "wait_in_outer_transaction", "wait_in_block"]
     jobs = [enqueue(harness, task) for task in tasks]
     once = enqueue(harness, "wait_in_block", max_attempts=1)
     worker = start_worker(harness, pool, 5)

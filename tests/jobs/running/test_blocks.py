@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -224,13 +223,9 @@ def test_block_neither_commits_nor_begins_after_the_shutdown_timeout(block, cont
 @pytest.mark.compat
 @pytest.mark.parametrize("error", [None, IntentionalError, SystemExit])
 @pytest.mark.parametrize("blocks", ["fence", "complete", "complete fence", "atomic fence"])
-def test_block_abandoned_at_shutdown_closes_its_connection_without_a_rollback(blocks, error, context):
-    """After a ROLLBACK, a pooler would give another client the session that the worker is about to terminate."""
+def test_block_abandoned_at_shutdown_is_rolled_back(blocks, error, context):
     context.claimed_job.stopping.set()
-    connection.ensure_connection()
-    raw = connection.connection
     with (
-        mock.patch.object(raw, "rollback", wraps=raw.rollback) as rollback,
         pytest.raises(SystemExit if error is SystemExit else WorkerShutdown),
         contextlib.ExitStack() as stack,
     ):
@@ -240,21 +235,19 @@ def test_block_abandoned_at_shutdown_closes_its_connection_without_a_rollback(bl
         context.claimed_job.end(None)
         if error:
             raise error
-    assert (raw.closed, rollback.called) == (True, False)
-    create_order("cleanup")  # Django reconnects, for example in a `finally` block.
+    create_order("cleanup")  # As in a `finally` block.
     assert order_numbers() == {"cleanup"}
 
 
-def test_outer_transaction_abandoned_between_two_blocks_closes_its_connection(context):
+def test_outer_transaction_abandoned_between_two_blocks_is_rolled_back(context):
     context.claimed_job.stopping.set()
     with pytest.raises(WorkerShutdown), transaction.atomic():
-        raw = connection.connection
         with context.fence():
             create_order()
         context.claimed_job.end(None)
         with context.fence():
             pytest.fail("the block was entered")
-    assert (raw.closed, order_numbers()) == (True, set())
+    assert order_numbers() == set()
 
 
 @for_fence_and_complete
