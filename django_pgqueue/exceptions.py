@@ -23,11 +23,10 @@ class LeaseLost(Exception):
 
 
 class JobCancelled(BaseException):
-    """Raised inside a running job after its cancellation was requested.
+    """Raised inside a running job after its cancellation was requested. `except Exception` does not catch it.
 
     Args:
-        job_id: The job's ID. It is `None` after a forced cancellation, because the interpreter then creates
-            the exception without arguments.
+        job_id: The job's ID, if known.
     """
 
     def __init__(self, job_id: int | None = None) -> None:
@@ -111,6 +110,8 @@ class CrossDatabaseWrite(RuntimeError):
 
 # These stop a job from outside, so they do not indicate an error in the code that was interrupted.
 INTERRUPTIONS = (JobTimeout, JobCancelled)
+# An integration adds the exceptions of its own time limits, which can also arrive outside this package's workers.
+SOFT_TIMEOUT_ERRORS: set[type[Exception]] = set()
 # Exceptions that determine the outcome of an attempt instead of being handled as ordinary errors.
 CONTROL_EXCEPTIONS = (LeaseLost, JobCancelled, Snooze, Retry, DoNotRetry)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from .constants import RETRY_DELAY
-from .exceptions import CrossDatabaseWrite, DoNotRetry, InvalidPayload, Retry
+from .exceptions import INTERRUPTIONS, CrossDatabaseWrite, DoNotRetry, InvalidPayload, Retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +116,9 @@ def get_next_retry_delay(
                 return _clamp_delay(exception.after)
             if exception.__cause__ is not None:
                 exception = exception.__cause__
-        elif isinstance(exception, (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)):
+        elif matches_exception(
+            type(exception), (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)
+        ):
             return None
         policy = next(
             (
@@ -187,9 +189,20 @@ def _iter_matching_retry_rules(
     """
     for policy in policies:
         if isinstance(policy, Mapping):
-            yield from [policy[base] for base in exception_class.__mro__ if base in policy][:1]
+            yield from [policy[base] for base in _get_base_classes(exception_class) if base in policy][:1]
         elif policy is not None:
             yield policy
+
+
+def matches_exception(exception_class: type[BaseException], classes: tuple[type[BaseException], ...]) -> bool:
+    """Return whether one of `classes` matches an exception class, for an option such as `no_retry_on`."""
+    return any(issubclass(base, classes) for base in _get_base_classes(exception_class))
+
+
+def _get_base_classes(exception_class: type[BaseException]) -> Sequence[type]:
+    """Return the classes that match an exception, most specific first. `Exception` also matches a timeout."""
+    bases = exception_class.__mro__
+    return (*bases[:-2], Exception, BaseException) if issubclass(exception_class, INTERRUPTIONS) else bases
 
 
 def _clamp_delay(delay: timedelta) -> timedelta:

@@ -8,15 +8,21 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
 from django.dispatch import Signal
 
-from .compat import TASKS_PACKAGE
+from .compat import TASKS_PACKAGE, task_enqueued
 from .conf import is_debug
-from .log import get_console_log_levels, has_handler_for_log_level, log_extra, logger, reporting_on_task
+from .log import (
+    get_console_log_levels,
+    has_handler_for_log_level,
+    log_extra,
+    logger,
+    reporting_on_task,
+    reraise_interruption,
+)
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
 _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
@@ -57,39 +63,43 @@ SIGNAL_DISPATCHER: ContextVar[Callable[[Callable[[], None]], object] | None] = C
 
 
 def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
-    """Send a signal, suppressing any exception from a receiver or a log handler."""
+    """Send a signal, suppressing any exception from a receiver or a log handler, except a task's interruption."""
+    dispatch = SIGNAL_DISPATCHER.get()
+    # Another kind of worker, such as Celery's, can interrupt a task while it enqueues a job.
+    only_in_task = signal is not task_enqueued or dispatch is not None
 
     def send() -> None:
-        with suppress(BaseException):
-            task = getattr(named.get("task_result"), "task", None)
-            with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
-                try:
-                    _log_receiver_errors(signal.send_robust(sender, **named))
-                except BaseException as error:  # send_robust() does not catch SystemExit, for example.
-                    logger.error(
-                        "A signal receiver raised %s, so the remaining receivers were skipped",
-                        type(error).__name__,
-                        exc_info=error,
-                        extra=log_extra("receiver_failed"),
-                    )
+        task = getattr(named.get("task_result"), "task", None)
+        with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
+            try:
+                for receiver, response in signal.send_robust(sender, **named):
+                    if isinstance(response, Exception):
+                        reraise_interruption(response, only_in_task=only_in_task)
+                        _log_receiver_error(receiver, response)
+            except BaseException as error:  # send_robust() does not catch SystemExit, for example.
+                reraise_interruption(error, only_in_task=only_in_task)
+                logger.error(
+                    "A signal receiver raised %s, so the remaining receivers were skipped",
+                    type(error).__name__,
+                    exc_info=error,
+                    extra=log_extra("receiver_failed"),
+                )
 
-    (SIGNAL_DISPATCHER.get() or _send_signal_immediately)(send)
-
-
-def _log_receiver_errors(responses: list[tuple[Any, Any]]) -> None:
-    """Repeat Django's log records of failed receivers in a worker's default output, which would not show them."""
-    for receiver, response in responses:
-        if isinstance(response, Exception) and get_console_log_levels() is not None and not is_debug():
-            logger.error(
-                "The signal receiver %s raised an exception",
-                getattr(receiver, "__qualname__", type(receiver).__qualname__),
-                exc_info=response,
-                extra=log_extra("receiver_failed"),
-            )
+    if dispatch is None:
+        send()
+    else:
+        dispatch(send)
 
 
-def _send_signal_immediately(send: Callable[[], None]) -> None:
-    send()
+def _log_receiver_error(receiver: object, error: Exception) -> None:
+    """Repeat Django's log record of a failed receiver in a worker's default output, which would not show it."""
+    if get_console_log_levels() is not None and not is_debug():
+        logger.error(
+            "The signal receiver %s raised an exception",
+            getattr(receiver, "__qualname__", type(receiver).__qualname__),
+            exc_info=error,
+            extra=log_extra("receiver_failed"),
+        )
 
 
 def should_send_signal(signal: Signal, level: int) -> bool:

@@ -8,7 +8,7 @@ docs/contributing/private-apis.md lists every undocumented API that the package 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +18,7 @@ from psycopg import IsolationLevel
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
+from ..log import log_extra, logger, reraise_interruption, suppress_errors
 from .driver import StaleStatementRetryCursor
 from .session_state import get_session
 from .sessions import OPTIONS_OVERRIDE, STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
@@ -154,7 +155,7 @@ def configure_thread_connections(name: str, *, use_pool: bool = False) -> None:
 def close_all_connections() -> None:
     """Close the current thread's connections, ignoring errors. Call this before a thread exits."""
     for connection in connections.all(initialized_only=True):
-        with suppress(Exception):  # A broken connection can raise any driver error.
+        with suppress_errors(Exception):  # A broken connection can raise any driver error.
             connection.close()
 
 
@@ -181,7 +182,7 @@ def forget_connection(connection: BaseDatabaseWrapper) -> None:
     if connection_needs_replacement(connection):
         force_close_connection(connection)
     else:
-        with suppress(Exception):
+        with suppress_errors(Exception):
             connection.close()
     del connections[connection.alias]
 
@@ -195,9 +196,9 @@ def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
     lost_pid = get_broken_connection_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
     if (session := get_session(connection)) is not None:
         session.is_lost = True
-    with suppress(Exception):
+    with suppress_errors(Exception):
         connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
-    with suppress(Exception):
+    with suppress_errors(Exception):
         connection.close()
     return lost_pid
 
@@ -273,6 +274,19 @@ def use_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., 
         yield
     finally:
         connection.execute_wrappers[:] = [each for each in connection.execute_wrappers if each is not wrapper]
+
+
+def log_callback_errors(callback: Callable[[], object]) -> Callable[[], None]:
+    """Wrap an `on_commit()` callback, to log its errors. `robust=True` would also suppress a soft time limit."""
+
+    def call() -> None:
+        try:
+            callback()
+        except Exception as error:
+            reraise_interruption(error)
+            logger.exception("A step after a commit failed: %s", error, extra=log_extra("on_commit_failed"))
+
+    return call
 
 
 def enable_autocommit(alias: str) -> None:

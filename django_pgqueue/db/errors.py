@@ -19,7 +19,7 @@ from django.db import DatabaseError
 from django.db.utils import Error, InterfaceError, NotSupportedError, OperationalError
 from psycopg.errors import QueryCanceled
 
-from ..log import escape_unprintable, log_extra, logger
+from ..log import escape_unprintable, log_extra, logger, reraise_interruption
 from .driver import is_stale_statement_error
 
 T = TypeVar("T")
@@ -73,7 +73,8 @@ def first_line_of_error(error: BaseException) -> str:
         if len(reasons) > 1:
             line = "connection failed: " + "; ".join(f"{host}: {reason}" for host, reason in reasons.items())
         return escape_unprintable(line[:MAX_LINE_CHARS])
-    except BaseException:  # A job's exception can define any __str__().
+    except BaseException as caught:  # A job's exception can define any __str__().
+        reraise_interruption(caught, only_in_task=True)
         return "<could not be rendered>"
 
 

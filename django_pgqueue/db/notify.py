@@ -13,14 +13,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import lru_cache
 
-from django.db import Error, connections, transaction
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import Literal
 
 from ..constants import State
+from .connections import log_callback_errors
 
 CHANNELS: dict[str, str] = {
     State.READY: "django_pgqueue_ready",
@@ -64,26 +64,24 @@ def notify_cancellation(*, using: str) -> None:
     This is not throttled, because workers would otherwise only notice at their next heartbeat. One
     notification covers any number of jobs.
     """
-    connection = connections[using]
-    if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(
-            lambda: _send_notification(CANCELLED, connections[using]), using=using, robust=True
-        )
+    _notify_on_commit_unthrottled(CANCELLED, using)
 
 
 def notify_queue_changed(*, using: str) -> None:
     """Notify workers that a queue's settings have changed, after the current transaction commits."""
-    connection = connections[using]
-    if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(
-            lambda: _send_notification(QUEUE_CHANGED, connections[using]), using=using, robust=True
-        )
+    _notify_on_commit_unthrottled(QUEUE_CHANGED, using)
 
 
 def parse_notification_payload(payload: str) -> tuple[str, str]:
     """Return the queue name and the limit key in a notification's payload. Either may be empty."""
     queue, _, key = payload.partition(KEY_SEPARATOR)
     return queue, key
+
+
+def _notify_on_commit_unthrottled(channel: str, using: str) -> None:
+    connection = connections[using]
+    if connection.in_atomic_block or connection.get_autocommit():
+        connection.on_commit(log_callback_errors(lambda: _send_notification(channel, connections[using])))
 
 
 def _notify_on_commit(channel: str, using: str, queue: str, key: str | None) -> None:
@@ -102,7 +100,7 @@ def _build_notify_callback(channel: str, using: str, queue: str, key: str | None
 
     The callback is cached, so that a transaction that enqueues many jobs does not create one per job.
     """
-    return lambda: _notify_unless_throttled(channel, using, queue, key)
+    return log_callback_errors(lambda: _notify_unless_throttled(channel, using, queue, key))
 
 
 def _is_notification_throttled(using: str, channel: str, queue: str) -> bool:
@@ -118,10 +116,9 @@ def _notify_unless_throttled(channel: str, using: str, queue: str, key: str | No
             _sent_at.clear()
         _sent_at[using, channel, queue] = time.monotonic()
     payload = queue if key is None else f"{queue}{KEY_SEPARATOR}{key}"
-    with suppress(Error):  # Polling finds the job. `robust=True` would also swallow the caller's time limit.
-        _send_notification(
-            f"{channel}, {Literal(payload).as_string()}" if payload else channel, connections[using]
-        )
+    _send_notification(
+        f"{channel}, {Literal(payload).as_string()}" if payload else channel, connections[using]
+    )
 
 
 def _send_notification(channel: str, connection: BaseDatabaseWrapper) -> None:

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any
@@ -24,7 +25,7 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
-from .driver import RawConnection, execute_raw
+from .driver import InterruptibleQuery, RawConnection, execute_raw
 from .sql import OWN_STATEMENT
 
 # Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
@@ -204,19 +205,24 @@ def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
     class WatchingCursor(cursor_class):  # type: ignore[misc]
         def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
             session.record_statement(query)
-            return super().execute(query, *args, **kwargs)
+            with InterruptibleQuery(query):
+                return super().execute(query, *args, **kwargs)
 
         def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
             session.record_statement(query)
-            return super().executemany(query, *args, **kwargs)
+            with InterruptibleQuery():
+                return super().executemany(query, *args, **kwargs)
 
         def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
             session.record_statement(query)
-            return super().stream(query, *args, **kwargs)
+            with InterruptibleQuery():
+                yield from super().stream(query, *args, **kwargs)
 
-        def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
+        @contextmanager
+        def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
             session.record_statement(statement)
-            return super().copy(statement, *args, **kwargs)
+            with InterruptibleQuery(), super().copy(statement, *args, **kwargs) as copy:
+                yield copy
 
     return WatchingCursor
 

@@ -21,7 +21,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from ..log import log_extra, logger
+from ..log import CURRENT_JOB, log_extra, logger
 from .driver import (
     RawConnection,
     cancel_running_query,
@@ -192,7 +192,7 @@ class ConnectionTracker:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._opened: WeakSet[BaseDatabaseWrapper] = WeakSet()
-        self._is_abandoned = False
+        self.is_abandoned = False  # Whether the slot's job was terminated. The slot then runs no more jobs.
         self.is_used = False  # Whether the current job has used a connection.
         # The `Session.change` of each changed session that the current job has closed, by database alias.
         self.closed_changes: dict[str, str] = {}
@@ -206,9 +206,10 @@ class ConnectionTracker:
         self.is_used = True
         with self._lock:
             self._opened.add(connection)
-            is_abandoned = self._is_abandoned
-        if is_abandoned:
+        if self.is_abandoned:
             shut_down_socket(connection)
+            if (job := CURRENT_JOB.get()) is not None:
+                job.raise_if_terminated()
 
     def get_pids_and_application_names(self) -> tuple[list[int], list[str]]:
         """Return `(pids, application_names)` for finding the tracked connections in `pg_stat_activity`.
@@ -242,7 +243,7 @@ class ConnectionTracker:
             permanently: Also shut down any connection that the abandoned job opens later.
         """
         with self._lock:
-            self._is_abandoned = self._is_abandoned or permanently
+            self.is_abandoned = self.is_abandoned or permanently
             for connection in self._opened:
                 shut_down_socket(connection)
 

@@ -16,6 +16,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..compat import task_backends
+from ..db.connections import log_callback_errors
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
 from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all
@@ -306,7 +307,7 @@ def _recheck_duplicates_on_commit(
             _recheck_duplicates(unchecked, notify=notify, using=using)
             pending.difference_update(rechecks)
 
-    connections[using].on_commit(recheck_duplicate_jobs, robust=True)
+    connections[using].on_commit(log_callback_errors(recheck_duplicate_jobs))
 
 
 # Gives jobs the expiry time of a duplicate request, if that is later. Waiting jobs are locked in key order, like

@@ -17,7 +17,7 @@ from ..constants import WAITING_STATES, FailureKind, JobWriteKind, State, Verdic
 from ..db.connections import atomic_with_short_lock_timeout, bypass_current_transaction
 from ..db.errors import first_line_of_error, is_transient_error
 from ..db.sql import CLAIM_TIME, claimed_at_sql, fetch_all
-from ..log import log_extra, logger
+from ..log import log_extra, logger, reraise_interruption
 from ..models import Rejection
 from ..models.querysets import FromEpochMicroseconds
 from ..signals import completion_rejected, send_signal
@@ -213,6 +213,7 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         with bypass_current_transaction(using), atomic_with_short_lock_timeout(using, wait=wait):
             Rejection.objects.using(using).bulk_create(rows)
     except Exception as error:
+        reraise_interruption(error)
         if is_transient_error(error):
             raise
         logger.error(

@@ -24,7 +24,7 @@ from ..compat import (
 )
 from ..constants import EventKind, FailureKind, State
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
-from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
+from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger, reraise_interruption
 from ..models import Job
 from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result
@@ -121,7 +121,8 @@ def send_terminated_job_signals(terminated: JobEndedByQueue, *, using: str) -> N
                 import_task=has_receivers(task_finished),
             )
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
-    except BaseException:  # An unreadable row or a failing import must not stop maintenance.
+    except BaseException as error:  # An unreadable row or a failing import must not stop maintenance.
+        reraise_interruption(error, only_in_task=True)
         _log_signal_error(terminated)
 
 

@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends import smtp
 
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
-from ..exceptions import INTERRUPTIONS, DoNotRetry
+from ..exceptions import DoNotRetry
 from ..log import CURRENT_JOB, log_extra, logger
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
@@ -87,7 +87,7 @@ def deliver(stored: dict[str, Any], using: str | None, task_path: str) -> None:
         if not statuses <= _REFUSED_STATUSES:
             return
         raise EmailRejected(f"The email service accepted no recipient: {', '.join(sorted(statuses))}.")
-    if isinstance(error, Exception) and not isinstance(error, INTERRUPTIONS):
+    if isinstance(error, Exception):
         raise _build_failure(error).with_traceback(error.__traceback__)
     if error is not None:
         raise error

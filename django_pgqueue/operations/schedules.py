@@ -24,11 +24,11 @@ from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
 from ..db.routing import get_queue_database, use_database
 from ..db.sql import fetch_all
-from ..exceptions import INTERRUPTIONS
 from ..jobs.enqueue import EnqueueRequest, enqueue
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued
 from ..jobs.results import JobResult, mark_result_as_existing_job, task_result_from_job
+from ..log import reraise_interruption
 from ..models import Event, Failure, Job, Schedule
 from ..models.failure import OLDEST_FIRST
 from ..models.schedule_run import RUN_DURATION
@@ -368,9 +368,8 @@ def _build_enqueue_request(row: Schedule, scheduled_for: datetime) -> tuple[Task
     try:
         task = find_task(row.task)
         return task, build_schedule_request(row, task, scheduled_for, is_manual=True)
-    except INTERRUPTIONS:
-        raise
     except (Exception, SystemExit) as error:  # Task modules and key functions can raise anything.
+        reraise_interruption(error)
         raise ValueError(
             f"Schedule {row.name!r} cannot enqueue a job: {first_line_of_error(error)}"
         ) from error

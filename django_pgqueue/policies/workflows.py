@@ -19,7 +19,7 @@ from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask
 from ..constants import State, Verdict
-from ..db.connections import atomic_with_short_lock_timeout, atomic_without_jit
+from ..db.connections import atomic_with_short_lock_timeout, atomic_without_jit, log_callback_errors
 from ..db.errors import StepErrorHandler
 from ..db.notify import notify_workers_after_commit
 from ..db.routing import get_queue_database
@@ -428,8 +428,8 @@ def unblock_or_cancel_dependents_on_commit(finished: Collection[int], *, using: 
     If that fails, the periodic scan by `StuckWorkflowScanner` handles the waiting jobs later.
     """
     if job_ids := list(finished):
-        # Django logs a failed callback by its name, which a partial() does not have.
-        transaction.on_commit(lambda: _update_dependents_of_job_ids(job_ids, using), using=using, robust=True)
+        update_dependents = partial(_update_dependents_of_job_ids, job_ids, using)
+        transaction.on_commit(log_callback_errors(update_dependents), using=using)
 
 
 def _update_dependents_of_job_ids(finished: list[int], using: str) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from ..compat import InvalidTask, Task, get_signature
 from ..constants import MAX_LIMIT_KEY, MAX_UNIQUE_KEY
+from ..log import reraise_interruption
 from ..serialization import normalize_arguments, sanitize_text
 from .options import get_extra_options
 
@@ -134,6 +135,7 @@ def build_unique_or_limit_key(
         try:
             key = rule(*args, **kwargs)
         except Exception as error:
+            reraise_interruption(error)
             raise InvalidTask(
                 f"The {option} function of {task.name} raised {type(error).__name__}: {error}. It is called"
                 " with the job's arguments, and must return a string, or None for no key."

@@ -20,8 +20,7 @@ from django.utils.module_loading import import_string
 from ..compat import InvalidTask, Task, is_task
 from ..conf import get_project_module_names, get_task_modules
 from ..db.errors import first_line_of_error
-from ..exceptions import INTERRUPTIONS
-from ..log import log_extra, logger
+from ..log import log_extra, logger, reraise_interruption
 from ..tracebacks import get_raw_exception_attribute
 
 _ALIASES: dict[str, str] = {}
@@ -78,9 +77,8 @@ def find_task(path: str) -> Task:
         return provider.find_task(path.partition(":")[2])
     try:
         return _import_task(path)
-    except INTERRUPTIONS:
-        raise
-    except BaseException:
+    except BaseException as error:
+        reraise_interruption(error)
         if resolve_alias(path) is None:
             discover_tasks()
         renamed = resolve_alias(path)
@@ -158,9 +156,8 @@ def _try_import_module(name: str) -> BaseException | None:
     """Import a module and return the exception, or None if the module was imported or does not exist."""
     try:
         import_module(name)
-    except INTERRUPTIONS:
-        raise
     except (Exception, SystemExit) as error:
+        reraise_interruption(error)
         is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
         return None if is_missing else error
     return None
@@ -209,7 +206,8 @@ def find_task_or_none(path: str) -> Task | None:
     """Return the task with this dotted path or alias, or None if it cannot be imported."""
     try:
         return find_task(path)
-    except (Exception, SystemExit):  # Importing a user's module can raise anything.
+    except (Exception, SystemExit) as error:  # Importing a user's module can raise anything.
+        reraise_interruption(error)
         return None
 
 

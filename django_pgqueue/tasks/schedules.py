@@ -30,6 +30,7 @@ from ..constants import (
     ScheduleCatchUpPolicy,
     ScheduleOverlapPolicy,
 )
+from ..log import reraise_interruption
 from ..serialization import sanitize_text, to_tagged_json
 from .arguments import check_task_arguments, normalize_task_arguments
 from .registry import find_task
@@ -286,6 +287,7 @@ def parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaratio
     try:
         task = find_task(path)
     except (Exception, SystemExit) as error:  # Importing a user's module can raise anything.
+        reraise_interruption(error)
         raise InvalidTask(f"The task {path!r} cannot be imported: {type(error).__name__}: {error}") from error
     if queue:
         task = task.using(queue_name=queue)  # Validates the queue name.
