@@ -109,6 +109,8 @@ def get_next_retry_delay(
     """
     if attempt >= max_attempts:
         return None
+    if Exception in no_retry_on:
+        no_retry_on = (*no_retry_on, *INTERRUPTIONS)
     try:
         is_explicit_retry = isinstance(exception, Retry)
         if isinstance(exception, Retry):
@@ -116,9 +118,7 @@ def get_next_retry_delay(
                 return _clamp_delay(exception.after)
             if exception.__cause__ is not None:
                 exception = exception.__cause__
-        elif matches_exception(
-            type(exception), (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)
-        ):
+        elif isinstance(exception, (DoNotRetry, CrossDatabaseWrite, InvalidPayload, *no_retry_on)):
             return None
         policy = next(
             (
@@ -187,22 +187,14 @@ def _iter_matching_retry_rules(
 
     If a policy is a dictionary of exception classes, use the entry for the most specific matching class.
     """
+    bases = exception_class.__mro__
+    if issubclass(exception_class, INTERRUPTIONS):  # A rule for Exception also applies to a timeout.
+        bases = (*bases[:-2], Exception, BaseException)
     for policy in policies:
         if isinstance(policy, Mapping):
-            yield from [policy[base] for base in _get_base_classes(exception_class) if base in policy][:1]
+            yield from [policy[base] for base in bases if base in policy][:1]
         elif policy is not None:
             yield policy
-
-
-def matches_exception(exception_class: type[BaseException], classes: tuple[type[BaseException], ...]) -> bool:
-    """Return whether one of `classes` matches an exception class, for an option such as `no_retry_on`."""
-    return any(issubclass(base, classes) for base in _get_base_classes(exception_class))
-
-
-def _get_base_classes(exception_class: type[BaseException]) -> Sequence[type]:
-    """Return the classes that match an exception, most specific first. `Exception` also matches a timeout."""
-    bases = exception_class.__mro__
-    return (*bases[:-2], Exception, BaseException) if issubclass(exception_class, INTERRUPTIONS) else bases
 
 
 def _clamp_delay(delay: timedelta) -> timedelta:

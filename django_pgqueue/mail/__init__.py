@@ -19,7 +19,7 @@ from .. import conf
 from ..compat import task_backends
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
 from ..exceptions import InvalidPayload
-from ..log import CURRENT_JOB, REPORTED_TASK, get_interruptions, log_extra, logger
+from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task
@@ -117,7 +117,8 @@ class EmailBackend(BaseEmailBackend):
         except InvalidPayload as error:  # The messages are valid JSON, so only their size remains.
             raise InvalidPayload(f"The email is too large. Up to 25 MB fit by default ({error}).") from None
         except Exception as error:
-            if not self.fail_silently or isinstance(error, get_interruptions()):
+            reraise_interruption(error)
+            if not self.fail_silently:
                 raise
             logger.warning(
                 "Could not enqueue an email, which is lost because of fail_silently: %s",

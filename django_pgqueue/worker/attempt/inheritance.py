@@ -75,18 +75,13 @@ class JobContexts:
         del context  # The traceback of the job's exception keeps this frame alive.
         # The client of an interrupted job may have an unread reply, which the next job would take for its own.
         was_interrupted = job.stop_reason is not None and job.started_at is not None
-        self._are_caches_stale = was_interrupted or not are_closed
-        return result
-
-    def replace_stale_caches(self) -> None:
-        """Replace the caches if the last job was interrupted, or if one of them could not be closed."""
-        if self._are_caches_stale:
+        if was_interrupted or not are_closed:
             discard_caches()
             self._prepare_contexts()
             gc.collect()
+        return result
 
     def _prepare_contexts(self) -> None:
-        self._are_caches_stale = False
         self._minimal = Context()
         self._minimal.run(self._settings.apply)
         for handler in (caches, task_backends):
