@@ -270,7 +270,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         Args:
             result: The job's result.
-            force: Interrupt a running job, as a timeout does.
+            force: End a running job immediately. A task in a thread stops at its next query or `context.check()`.
             by: The actor to record in the job's events.
 
         Returns:

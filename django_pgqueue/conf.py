@@ -121,7 +121,7 @@ class Options:
     #: as `{"long_running_after": timedelta(hours=6)}`. The first backend that sets this option decides for all
     #: backends.
     health_thresholds: Mapping[str, Any] | None = None
-    #: The maximum duration of an attempt, or `None` for no limit.
+    #: The maximum duration of an attempt, or `None` for no limit. See the `timeout` option of `@task`.
     timeout: timedelta | None = constants.TIMEOUT.default
     #: How long a job may clean up after its timeout, before the worker terminates it. With zero, the job is
     #: terminated at the timeout.

@@ -73,7 +73,7 @@ def cancel(jobs: Jobs, /, *, force: bool = False, by: str = "", using: str | Non
 
     Args:
         jobs: A job ID, `TaskResult` or `Job` instance, an iterable of them, or a queryset.
-        force: Whether to interrupt a running job, as a timeout does. By default, the job stops at its next
+        force: Whether to end a running job and close its connections immediately. By default, it stops at its next
             `context.check()`.
         by: The name to record in `Event.actor`.
         using: The database alias. Defaults to the queue's database.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connection
 
-from django_pgqueue import Rate, chain, operations, task
+from django_pgqueue import JobContext, Rate, chain, operations, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job, Schedule
@@ -45,9 +45,10 @@ def succeed() -> None:
     pass
 
 
-@task(on_failure=report, max_attempts=1, timeout=timedelta(seconds=0.2))
-def hang() -> None:
+@task(on_failure=report, max_attempts=1, timeout=timedelta(seconds=0.2), takes_context=True)
+def hang(context: JobContext) -> None:
     while True:
+        context.check()
         time.sleep(0.01)
 
 

@@ -98,7 +98,7 @@ def raise_key_error() -> None:
 @task(takes_context=True, timeout=SHORT_TIMEOUT, backoff={Exception: None, JobTimeout: NO_BACKOFF})
 def spin_the_first_time(context: JobContext) -> int:
     while context.attempt == 1:
-        pass
+        context.check()
     return context.attempt
 
 
@@ -199,12 +199,13 @@ def spin_too_long(context: JobContext) -> None:
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         sum(number for number in range(50))
+        context.check()
 
 
 @task(takes_context=True, timeout=timedelta(seconds=0.1), max_attempts=1)
 def spin_until_timeout(context: JobContext) -> None:
     while True:
-        threading.Event().wait(0.0001)  # Repeatedly acquires and releases a lock.
+        time.sleep(0.001)
         context.check()
 
 

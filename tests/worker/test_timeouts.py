@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 
 import psutil
 import pytest
@@ -66,6 +67,40 @@ def test_soft_timeout_raises_its_own_error_which_the_task_may_survive(
     harness.wait_state(other, "failed")
     assert (get_effects(harness, survivor), harness.failures(survivor)) == (["completion"], [])
     assert harness.failures(other) == [(1, "error", f"{TASKS}.SoftTimeout")]
+
+
+@pytest.mark.slow
+def test_timeout_is_not_swallowed_by_a_template_or_a_fenced_block(harness: ProcessHarness, pool: str) -> None:
+    names = ("send_reminder", "reach_end_of_fence_after_timeout")
+    jobs = [harness.enqueue(f"{TASKS}.{name}", max_attempts=1) for name in names]
+    harness.worker("--pool", pool, "--concurrency", "2")
+    for job in jobs:
+        harness.wait_state(job, "failed")
+        assert (harness.failures(job), get_effects(harness, job)) == (TIMEOUT_FAILURES, [])
+    assert harness.notes("sent") == []
+
+
+@pytest.mark.slow
+def test_retry_rule_for_exception_applies_to_a_timeout(harness: ProcessHarness, pool: str) -> None:
+    names = ("never_retry", "never_retry_without_grace", "have_no_backoff_without_grace")
+    jobs = [harness.enqueue(f"{TASKS}.{name}", max_attempts=5) for name in names]
+    harness.worker("--pool", pool, "--concurrency", "3")
+    harness.wait(lambda: all(map(harness.failures, jobs)), "the jobs have timed out")
+    assert [harness.brief(job) for job in jobs] == [("failed", 1, 1)] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs each thread's CPU clock")
+def test_worker_shuts_down_gracefully_if_a_terminated_job_keeps_computing(harness: ProcessHarness) -> None:
+    worker = harness.worker("--concurrency", "2", "--shutdown-timeout", "60", faults="short-runaway")
+    other = harness.enqueue("tests.worker.tasks.hold", "end")
+    harness.wait_note("started", other)
+    job = harness.enqueue(f"{TASKS}.compute_forever", max_attempts=1)
+    worker.wait_for(lambda: "Stopping with exit code 1" in worker.output)
+    harness.open("end")
+    assert worker.wait() == 1, worker.output
+    assert (harness.brief(other), harness.failures(job)) == (("done", 1, 1), TIMEOUT_FAILURES)
+    assert worker.output.count("its thread is still running") == 1
 
 
 def has_exited(pid: int) -> bool:

@@ -9,6 +9,7 @@ from datetime import timedelta
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
+from django.template import Context, Engine
 
 from django_pgqueue import JobContext, JobTimeout, task
 from django_pgqueue.log import CURRENT_JOB
@@ -82,6 +83,41 @@ def clean_up_slowly(context: JobContext) -> None:
     finally:
         note("cleaning up", job=context.job_id)
         wait_for_gate("never")
+
+
+@task(**OPTIONS)
+def send_reminder(context: JobContext) -> None:
+    template = Engine().from_string("{% if customer.debt > 0 %}please pay{% else %}all paid{% endif %}")
+    note("sent", job=context.job_id, text=template.render(Context({"customer": {"debt": run_query}})))
+
+
+@task(**OPTIONS)
+def reach_end_of_fence_after_timeout(context: JobContext) -> None:
+    with context.fence():
+        insert_effect(context, "late")
+        while not context.claimed_job.is_stopped_by_timeout:
+            time.sleep(0.01)
+
+
+@task(**OPTIONS, no_retry_on=(Exception,))
+def never_retry(context: JobContext) -> None:
+    run_query()
+
+
+@task(**{**OPTIONS, "timeout_grace": timedelta(0)}, no_retry_on=(Exception,))
+def never_retry_without_grace(context: JobContext) -> None:
+    run_query()
+
+
+@task(**{**OPTIONS, "timeout_grace": timedelta(0)}, backoff={Exception: None})
+def have_no_backoff_without_grace(context: JobContext) -> None:
+    run_query()
+
+
+@task(timeout=timedelta(seconds=0.1), timeout_grace=timedelta(0))
+def compute_forever() -> None:
+    while True:
+        pass
 
 
 @task

@@ -210,7 +210,7 @@ class Command(BasePgQueueCommand):
         parsers["cancel"].add_argument(
             "--force",
             action="store_true",
-            help="Interrupt running jobs as a timeout does, instead of waiting for their next context.check().",
+            help="End running jobs immediately, instead of waiting for their next context.check().",
         )
         parsers["reschedule"].add_argument(
             "--run-after",

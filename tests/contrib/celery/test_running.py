@@ -330,6 +330,10 @@ def test_soft_time_limit_interrupts_a_query(each_site: Site) -> None:
     assert each_site.call("run_slow_query.delay()") == ("SUCCESS", 0)
 
 
+def test_soft_time_limit_reaches_a_task_that_is_notifying_the_workers(each_site: Site) -> None:
+    assert each_site.call("send_with_slow_notification.delay()") == ("SUCCESS", "soft limit")
+
+
 def test_task_can_retry_after_its_soft_time_limit(site: Site) -> None:
     assert site.call("retry_after_soft_limit.delay()") == ("SUCCESS", 1)
 

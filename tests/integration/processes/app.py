@@ -19,6 +19,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
 - `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
+- `short-runaway`: Stop the worker after a terminated job has computed for 0.2 seconds.
 - `short-idle-timeout`: Close idle job connections after half a second.
 - `short-loop-limits`: Stop after the event loop is blocked for two seconds, and configure no shutdown timeout, as in
   a Celery project. The limit that applies regardless is one second.
@@ -122,6 +123,11 @@ class ProcessesConfig(AppConfig):
                     time.sleep(0.01)
 
             replace_attribute(WorkerLoop, "_handle_notifications", wait_for_shutdown_timeout)
+        if "short-runaway" in FAULTS:
+            from django_pgqueue.worker.pools import threads
+
+            replace_attribute(threads, "STUCK_AFTER_SECONDS", 0)
+            replace_attribute(threads, "RUNAWAY_CPU_SECONDS", 0.2)
         if "short-idle-timeout" in FAULTS:
             from django_pgqueue.worker.attempt import connections as slot_connections
 

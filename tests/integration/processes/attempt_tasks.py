@@ -4,6 +4,7 @@ import asyncio
 import atexit
 import os
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -48,7 +49,9 @@ def misbehave(context: JobContext, how: str) -> None:
         case "snooze":
             raise Snooze(timedelta(0))
         case "hang":
-            wait_for_gate("never")
+            while True:
+                context.check()
+                time.sleep(0.02)
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
         case "deadlock":

@@ -2,17 +2,15 @@
 
 import asyncio
 import atexit
-import logging
 import multiprocessing.util
 import threading
 import time
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from datetime import timedelta
 
 from asgiref.sync import sync_to_async
 from django.db import connection
 
-from django_pgqueue import JobContext, JobTimeout, task
+from django_pgqueue import task
 
 from .notes import note, wait_for_gate
 
@@ -77,38 +75,6 @@ def leak_connections(count: int) -> None:
         thread = threading.Thread(target=query)
         thread.start()
         thread.join()
-
-
-class SlowHandler(logging.Handler):
-    """A handler that releases the GIL while it holds its lock, as a handler that writes to a file does."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        try:
-            time.sleep(0.002)
-        except JobTimeout:
-            note("interrupted while logging")
-            raise
-
-
-chatty_logger = logging.getLogger(__name__)
-chatty_logger.propagate = False
-chatty_logger.addHandler(SlowHandler())
-
-
-@task(takes_context=True, timeout=timedelta(seconds=0.3))
-def log_forever(context: JobContext) -> None:
-    try:
-        while True:
-            chatty_logger.warning("Still working.")
-            context.check()
-    except JobTimeout:
-        note("timed out", job=context.job_id)
-        raise
-
-
-@task
-def log_once() -> None:
-    chatty_logger.warning("Done.")
 
 
 def start_loop_and_fail() -> None:

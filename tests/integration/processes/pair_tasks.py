@@ -28,6 +28,7 @@ def work(context: JobContext, seconds: float = 0, key: str | None = None) -> Non
         Job.objects.filter(Q(pk=context.job_id) | waiting).update(expires_at=Now())
     try:
         while context.attempt == 1 and time.time() < started + seconds:
+            context.check()
             time.sleep(0.05)
     finally:
         if key and not Job.objects.get(pk=context.job_id).unique_until_start:

@@ -50,7 +50,7 @@ def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, p
     if pool == "threads":  # The abandoned thread reaches the end of its block after the retry.
         harness.open("resume")
         # The worker has closed its connection, and lets it open no other.
-        assert harness.wait_note("raised", terminated)["exception"] == "OperationalError"
+        assert harness.wait_note("raised", terminated)["exception"] == "JobTimeout"
     for job in jobs:
         assert_only_second_generation_commits(harness, job)
         assert harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]

@@ -85,22 +85,6 @@ def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: Proc
 
 
 @pytest.mark.compat
-@pytest.mark.parametrize(("pool", "grace"), [("threads", 60), ("threads", 0)])
-def test_timeout_interrupts_job_only_between_logging_calls(
-    harness: ProcessHarness, pool: str, grace: int
-) -> None:
-    jobs = [harness.enqueue(f"{TASKS}.log_forever", max_attempts=1) for _ in range(4)]
-    flags = ("--pool", pool, "--concurrency", "4" if pool == "threads" else "2", "--lease", "60")
-    harness.worker(*flags, settings={"tasks": {"TIMEOUT_GRACE": grace}})
-    harness.wait(lambda: len(harness.notes("timed out")) == 4, lambda: f"all jobs stop\n{harness.logs()}")
-    assert harness.notes("interrupted while logging") == []
-    assert {harness.wait_state(job, "failed")["attempts"] for job in jobs} == {1}
-    for _ in range(8):
-        harness.enqueue(f"{TASKS}.log_once")
-    harness.wait_all_done(8)
-
-
-@pytest.mark.compat
 @both_pools
 def test_event_loop_left_running_does_not_affect_later_jobs(harness: ProcessHarness, pool: str) -> None:
     # The second call of a task uses the executor's function cache.

@@ -79,11 +79,11 @@ def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
         assert [result.args for result in examples.results] == [[order.pk]]
         expired = examples.send_login_code.enqueue(1)
         Job.objects.filter(pk=expired.id, expires_at__isnull=False).update(expires_at="2000-01-01T00:00Z")
-        download = examples.download.enqueue("data:,rates")
+        download = examples.download.enqueue(["data:,rates"])
         imported = examples.import_orders.enqueue([["B-1", 5], ["B-2", 6]])
         run_jobs(raise_errors=True)
         assert Job.objects.get(pk=expired.id).state == "cancelled"
-        assert Job.objects.get(pk=download.id).result == "rates"
+        assert Job.objects.get(pk=download.id).result == ["rates"]
         assert Job.objects.get(pk=examples.result.id).result == 1
         imported.refresh()
         assert (imported.progress.fraction, imported.progress.note) == (1, "Imported 2 orders")

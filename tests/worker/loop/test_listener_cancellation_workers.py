@@ -33,7 +33,7 @@ def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
-def test_forced_cancellation_interrupts_job_that_never_checks_for_cancellation(
+def test_forced_cancellation_ends_job_that_never_checks_for_cancellation(
     harness: ProcessHarness,
 ) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)

@@ -212,7 +212,6 @@ class LockWithReleaseHook:
 def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     harness: ProcessHarness,
 ) -> None:
-    """A thread interrupted by JobTimeout must not leave a lock held."""
     worker = harness.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
     late = [enqueue(harness, "spin_until_timeout", max_attempts=1) for _ in range(20)]
     for job in late:

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from contextlib import nullcontext, suppress
+from unittest.mock import patch
 
 from celery import Task, chord, shared_task
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
@@ -379,6 +380,20 @@ def run_slow_query():
     with suppress(SoftTimeLimitExceeded):
         connection.cursor().execute("SELECT pg_sleep(60)")
     return Row.objects.filter(key="").count()
+
+
+@shared_task(soft_time_limit=0.5)
+def send_with_slow_notification():
+    def notify_slowly(channel, connection):
+        with connection.wrap_database_errors:
+            connection.connection.execute("SELECT pg_sleep(5)")
+
+    with patch.multiple("django_pgqueue.db.notify", _send_notification=notify_slowly, THROTTLE_SECONDS=0):
+        try:
+            add.delay(1, 2)
+        except SoftTimeLimitExceeded:
+            return "soft limit"
+    return "missed"
 
 
 @shared_task(bind=True, soft_time_limit=0.3, autoretry_for=[SoftTimeLimitExceeded], default_retry_delay=0)
