@@ -9,6 +9,7 @@ import logging
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from django.dispatch import Signal
@@ -64,42 +65,29 @@ SIGNAL_DISPATCHER: ContextVar[Callable[[Callable[[], None]], object] | None] = C
 
 def send_signal(signal: Signal, sender: Any, **named: Any) -> None:
     """Send a signal, suppressing any exception from a receiver or a log handler, except a task's interruption."""
-    dispatch = SIGNAL_DISPATCHER.get()
-    # Another kind of worker, such as Celery's, can interrupt a task while it enqueues a job.
-    only_in_task = signal is not task_enqueued or dispatch is not None
-
-    def send() -> None:
-        task = getattr(named.get("task_result"), "task", None)
-        with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
-            try:
-                for receiver, response in signal.send_robust(sender, **named):
-                    if isinstance(response, Exception):
-                        reraise_interruption(response, only_in_task=only_in_task)
-                        _log_receiver_error(receiver, response)
-            except BaseException as error:  # send_robust() does not catch SystemExit, for example.
-                reraise_interruption(error, only_in_task=only_in_task)
-                logger.error(
-                    "A signal receiver raised %s, so the remaining receivers were skipped",
-                    type(error).__name__,
-                    exc_info=error,
-                    extra=log_extra("receiver_failed"),
-                )
-
-    if dispatch is None:
-        send()
-    else:
-        dispatch(send)
+    if (dispatch := SIGNAL_DISPATCHER.get()) is not None:
+        dispatch(partial(_call_receivers, signal, sender, named, only_in_task=True))
+    else:  # Another kind of worker, such as Celery's, can interrupt a task while it enqueues a job.
+        _call_receivers(signal, sender, named, only_in_task=signal is not task_enqueued)
 
 
-def _log_receiver_error(receiver: object, error: Exception) -> None:
-    """Repeat Django's log record of a failed receiver in a worker's default output, which would not show it."""
-    if get_console_log_levels() is not None and not is_debug():
-        logger.error(
-            "The signal receiver %s raised an exception",
-            getattr(receiver, "__qualname__", type(receiver).__qualname__),
-            exc_info=error,
-            extra=log_extra("receiver_failed"),
-        )
+def _call_receivers(signal: Signal, sender: Any, named: dict[str, Any], *, only_in_task: bool) -> None:
+    task = getattr(named.get("task_result"), "task", None)
+    extra = log_extra("receiver_failed")
+    with reporting_on_task(getattr(task, "module_path", None) or named.get("task")):
+        try:
+            for receiver, response in signal.send_robust(sender, **named):
+                if isinstance(response, Exception):
+                    reraise_interruption(response, only_in_task=only_in_task)
+                    # Repeat Django's log record in a worker's default output, which would not show it.
+                    if get_console_log_levels() is not None and not is_debug():
+                        name = getattr(receiver, "__qualname__", type(receiver).__qualname__)
+                        message = "The signal receiver %s raised an exception"
+                        logger.error(message, name, exc_info=response, extra=extra)
+        except BaseException as error:  # send_robust() does not catch SystemExit, for example.
+            reraise_interruption(error, only_in_task=only_in_task)
+            message = "A signal receiver raised %s, so the remaining receivers were skipped"
+            logger.error(message, type(error).__name__, exc_info=error, extra=extra)
 
 
 def should_send_signal(signal: Signal, level: int) -> bool:

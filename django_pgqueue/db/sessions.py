@@ -209,7 +209,7 @@ class ConnectionTracker:
         if self.is_abandoned:
             shut_down_socket(connection)
             if (job := CURRENT_JOB.get()) is not None:
-                job.raise_if_terminated()
+                job.raise_if_interrupted()
 
     def get_pids_and_application_names(self) -> tuple[list[int], list[str]]:
         """Return `(pids, application_names)` for finding the tracked connections in `pg_stat_activity`.
@@ -279,11 +279,8 @@ def get_broken_connection_pid(connection: BaseDatabaseWrapper) -> int | None:
 def shut_down_socket(connection: BaseDatabaseWrapper) -> None:
     """Shut down the socket of another thread's connection, so that its blocked call returns with an error."""
     raw: RawConnection | None = connection.connection
-    if raw is not None:
-        _shut_down_raw_socket(raw)
-
-
-def _shut_down_raw_socket(raw: RawConnection) -> None:
+    if raw is None:
+        return
     with suppress(Exception), socket.socket(fileno=raw.fileno()) as watched_socket:
         try:
             watched_socket.shutdown(socket.SHUT_RDWR)

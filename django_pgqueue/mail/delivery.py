@@ -20,7 +20,7 @@ from django.core.mail.backends import smtp
 
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
 from ..exceptions import DoNotRetry
-from ..log import CURRENT_JOB, log_extra, logger
+from ..log import CURRENT_JOB, log_extra, logger, suppress_errors
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
 from .messages import STANDARD_BACKENDS, decode_message
@@ -109,10 +109,9 @@ def _create_connection(using: str | None) -> Any:
 
 
 def _log_error(task_path: str, label: str, reason: object) -> None:
-    try:
+    text = UNRENDERABLE
+    with suppress_errors(Exception):
         text = str(reason)[:_MAX_LOGGED_CHARS]
-    except Exception:
-        text = UNRENDERABLE
     job = CURRENT_JOB.get()
     # If a handler emails this record, the task's path in the subject ends the loop of reports.
     logger.warning(

@@ -107,7 +107,7 @@ def in_enqueue_receiver(patch: pytest.MonkeyPatch, fail: Any) -> None:
 
 def in_cancellation_receiver(patch: pytest.MonkeyPatch, fail: Any) -> None:
     with connected(task_finished, fail):
-        operations.cancel(child.enqueue())
+        operations.cancel(chain(child.s(), child.s()).enqueue().ids[0])
 
 
 def in_log_handler(patch: pytest.MonkeyPatch, fail: Any) -> None:

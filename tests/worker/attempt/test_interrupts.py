@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import pytest
@@ -146,7 +147,7 @@ RUNNING_QUERIES = {
 
 
 @contextmanager
-def add_database(**settings: str) -> Iterator[str]:
+def add_database(**settings: object) -> Iterator[str]:
     connections.settings["added"] = {**connections.settings["default"], **settings}
     try:
         yield "added"
@@ -161,6 +162,11 @@ def query_added_database(**settings: object) -> None:
         execute(using=alias)
 
 
+def query_sqlite() -> None:
+    with TemporaryDirectory() as folder:
+        query_added_database(ENGINE="django.db.backends.sqlite3", NAME=f"{folder}/db", OPTIONS={})
+
+
 def write_in_atomic_block() -> None:
     with transaction.atomic():
         create_order("late")
@@ -171,7 +177,7 @@ NEXT_QUERIES = {
     "atomic": write_in_atomic_block,
     "other database": lambda: execute(using="other"),
     "added database": query_added_database,
-    "sqlite": lambda: query_added_database(ENGINE="django.db.backends.sqlite3", NAME=":memory:", OPTIONS={}),
+    "sqlite": query_sqlite,
     "reconnect": lambda: (connection.close(), execute()),
     "asyncio.run": lambda: asyncio.run(Order.objects.acount()),
     "check": check,
