@@ -7,8 +7,9 @@ docs/contributing/private-apis.md lists every undocumented API that the package 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -19,9 +20,15 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from ..log import log_extra, logger, reraise_interruption, suppress_errors
-from .driver import StaleStatementRetryCursor
+from .driver import StaleStatementRetryCursor, cancel_running_query
 from .session_state import get_session
-from .sessions import OPTIONS_OVERRIDE, STALE_PID_KEY, get_broken_connection_pid, terminate_stale_db_session
+from .sessions import (
+    OPTIONS_OVERRIDE,
+    STALE_PID_KEY,
+    get_broken_connection_pid,
+    shut_down_socket,
+    terminate_stale_db_session,
+)
 from .sql import OWN_STATEMENT, fetch_all
 
 
@@ -225,6 +232,30 @@ def _is_connection_unusable(connection: BaseDatabaseWrapper) -> bool:
 def get_atomic_blocks(connection: BaseDatabaseWrapper) -> list[transaction.Atomic]:
     """Return the connection's open atomic blocks, outermost first."""
     return connection.atomic_blocks
+
+
+class AbortableTransaction:
+    """The transaction that a connection is in, which another thread of this process can abort."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        self._outermost_block = get_atomic_blocks(connection)[0]
+
+    def abort(self) -> None:
+        """Make PostgreSQL roll the transaction back, unless it is already ending. This does not block."""
+        with suppress(RuntimeError):  # Without a thread, the transaction stays open until the process exits.
+            threading.Thread(target=self._disconnect, name="pgqueue-abort", daemon=True).start()
+
+    def _disconnect(self) -> None:
+        if self._is_open and (raw := self._connection.connection) is not None:
+            cancel_running_query(raw)  # A busy server process would not notice the disconnection.
+        if self._is_open:
+            shut_down_socket(self._connection)
+
+    @property
+    def _is_open(self) -> bool:
+        # Django removes the block before it sends COMMIT or ROLLBACK.
+        return self._outermost_block in get_atomic_blocks(self._connection)
 
 
 def in_test_transaction(connection: BaseDatabaseWrapper) -> bool:

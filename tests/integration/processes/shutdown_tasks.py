@@ -1,5 +1,7 @@
 """Tasks that are in a fenced block at the shutdown timeout. Their writes are rows of `process_audit`."""
 
+import ctypes
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 from asgiref.sync import sync_to_async
@@ -40,6 +42,25 @@ def wait_in_outer_transaction(context: JobContext) -> None:
         with context.fence():
             write(context)
         wait_for_gate("end")
+
+
+@task(takes_context=True)
+def wait_in_block_on_own_thread(context: JobContext) -> None:
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(wait_in_block.func, context).result()
+
+
+@task(takes_context=True)
+def commit_outer_transaction(context: JobContext) -> None:
+    with transaction.atomic(), context.fence():
+        write(context)
+
+
+@task(takes_context=True)
+def hold_gil_in_block(context: JobContext) -> None:
+    with context.fence():
+        write(context)
+        ctypes.PyDLL(None).sleep(60)
 
 
 @task(takes_context=True)

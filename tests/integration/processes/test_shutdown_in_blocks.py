@@ -22,34 +22,51 @@ def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float 
 @pools
 def test_open_block_is_rolled_back_and_its_job_is_released(harness: ProcessHarness, pool: str) -> None:
     tasks = ["run_long_query", "await_block", "wait_in_outer_transaction", "wait_in_block"]
+    tasks.append("wait_in_block_on_own_thread")
     jobs = [enqueue(harness, task) for task in tasks]
     once = enqueue(harness, "wait_in_block", max_attempts=1)
-    worker = start_worker(harness, pool, 5)
-    harness.wait_note("written", count=5)
+    worker = start_worker(harness, pool, 6)
+    harness.wait_note("written", count=6)
     worker.stop()
     assert worker.wait() == 0, worker.output
 
-    assert [(harness.brief(job), harness.failures(job)) for job in jobs] == [(("ready", 1, 0), [])] * 4
+    assert [(harness.brief(job), harness.failures(job)) for job in jobs] == [(("ready", 1, 0), [])] * 5
     assert (harness.brief(once), harness.failures(once)[0][1]) == (("failed", 1, 1), "interrupted")
     assert [note["job"] for note in harness.notes("job_failed")] == [once]
     assert harness.count("process_audit") == harness.count("django_pgqueue_rejection") == 0
-    assert (worker.output.count("released to run again"), worker.output.count("failed permanently")) == (4, 1)
+    assert (worker.output.count("released to run again"), worker.output.count("failed permanently")) == (5, 1)
     assert "timed out" not in worker.output
 
 
 @pytest.mark.slow
-def test_block_is_rolled_back_if_connections_assume_another_role(harness: ProcessHarness) -> None:
+def test_block_is_rolled_back_without_terminating_a_session(harness: ProcessHarness) -> None:
+    """Behind a pooler, the session could belong to another client by then."""
     role = harness.sql("SELECT current_database() || '_jobs' AS name")[0]["name"]
-    harness.sql(f"CREATE ROLE {role} IN ROLE pg_read_all_data, pg_write_all_data")
+    functions = "FUNCTION pg_terminate_backend, pg_cancel_backend"
+    harness.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_write_all_data")
     try:
         harness.sql(f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}")
-        job = enqueue(harness, "wait_in_block")
-        worker = start_worker(harness, "threads", 1, settings={"options": {"assume_role": role}})
-        harness.wait_note("written")
+        harness.sql(f"REVOKE EXECUTE ON {functions} FROM PUBLIC")
+        jobs = [enqueue(harness, task) for task in ("wait_in_block", "run_long_query")]
+        worker = start_worker(
+            harness, "threads", 2, settings={"database": {"USER": role, "PASSWORD": "secret"}}
+        )
+        harness.wait_note("written", count=2)
         worker.stop()
-        assert (worker.wait(), harness.brief(job)) == (0, ("ready", 1, 0))
+        assert (worker.wait(), [harness.brief(job) for job in jobs]) == (0, [("ready", 1, 0)] * 2)
     finally:
-        harness.sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
+        harness.sql(f"GRANT EXECUTE ON {functions} TO PUBLIC; DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+@pytest.mark.slow
+def test_child_that_holds_the_gil_in_a_block_is_killed_and_uses_an_attempt(harness: ProcessHarness) -> None:
+    job = enqueue(harness, "hold_gil_in_block")
+    worker = start_worker(harness, "processes", 1, timeout=0.5)
+    harness.wait_note("written")
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+    harness.sql("SELECT FROM django_pgqueue_job FOR UPDATE")  # Waits until the block has ended.
+    assert (harness.brief(job), harness.count("process_audit")) == (("running", 1, 1), 0)
 
 
 @pytest.mark.slow
@@ -82,12 +99,13 @@ def test_commit_that_is_under_way_keeps_its_result(harness: ProcessHarness, pool
     )
     harness.open("end")
     fenced, completed = (enqueue(harness, "wait_in_block", block) for block in ("fence", "complete"))
+    outer = enqueue(harness, "commit_outer_transaction")
     unfenced = harness.enqueue("hold", "never")
-    worker = start_worker(harness, pool, 3)
+    worker = start_worker(harness, pool, 4)
     harness.wait_note("started", unfenced)
     harness.wait(
-        lambda: [row["wait_event"] for row in harness.sessions(worker)].count("advisory") == 2,
-        "both jobs are committing",
+        lambda: [row["wait_event"] for row in harness.sessions(worker)].count("advisory") == 3,
+        "the three jobs are committing",
     )
     worker.stop()
     harness.wait_state(unfenced, "ready")
@@ -96,5 +114,6 @@ def test_commit_that_is_under_way_keeps_its_result(harness: ProcessHarness, pool
     assert worker.wait() == 0, worker.output
 
     assert (harness.brief(fenced), harness.brief(completed)) == (("ready", 1, 0), ("done", 1, 1))
-    assert (harness.count("process_audit"), harness.count("django_pgqueue_rejection")) == (2, 0)
-    assert worker.output.count("released to run again") == 2
+    assert harness.brief(outer) == ("ready", 1, 0)
+    assert (harness.count("process_audit"), harness.count("django_pgqueue_rejection")) == (3, 0)
+    assert worker.output.count("released to run again") == 3

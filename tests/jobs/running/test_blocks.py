@@ -2,6 +2,9 @@
 
 import contextlib
 import logging
+import queue
+import threading
+from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -237,6 +240,44 @@ def test_block_abandoned_at_shutdown_is_rolled_back(blocks, error, context):
             raise error
     create_order("cleanup")  # As in a `finally` block.
     assert order_numbers() == {"cleanup"}
+
+
+def test_aborting_a_block_does_not_wait_for_an_unresponsive_server(context):
+    """The worker loop aborts the blocks one after another, and each cancellation can take a second."""
+    job, has_returned, waits = context.claimed_job, threading.Event(), queue.SimpleQueue()
+    job.stopping.set()
+    with (
+        mock.patch(
+            "django_pgqueue.db.connections.cancel_running_query", lambda raw: waits.put(has_returned.wait(10))
+        ),
+        pytest.raises(WorkerShutdown),
+        context.fence(),
+    ):
+        job.end(None)
+        job.abort_open_block()
+        has_returned.set()
+        has_returned_first = waits.get(timeout=30)
+        join_abort_threads()
+    assert has_returned_first
+
+
+@pytest.mark.compat
+def test_aborting_a_finished_block_does_not_affect_a_later_transaction(context):
+    with pytest.raises(IntentionalError), transaction.atomic():
+        with context.fence():
+            create_order()
+        raise IntentionalError
+    with transaction.atomic():
+        context.claimed_job.abort_open_block()
+        join_abort_threads()
+        create_order("cleanup")
+    assert order_numbers() == {"cleanup"}
+
+
+def join_abort_threads():
+    for thread in threading.enumerate():
+        if thread.name == "pgqueue-abort":
+            thread.join()
 
 
 def test_outer_transaction_abandoned_between_two_blocks_is_rolled_back(context):
