@@ -12,10 +12,7 @@ import psycopg
 import pytest
 from django.db import OperationalError, connections
 
-from django_pgqueue.db.connections import (
-    discard_all_connections,
-    use_dedicated_connection,
-)
+from django_pgqueue.db.connections import discard_all_connections, use_dedicated_connection
 from django_pgqueue.db.errors import first_line_of_error
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -74,9 +71,10 @@ def run_in_new_thread(open_connection: Callable[[], None]) -> None:
         executor.submit(run).result()
 
 
-def test_worker_connects_to_the_host_after_a_broken_one(broken_host: BrokenHost) -> None:
-    run_in_new_thread(lambda: use_dedicated_connection("default", name="pgqueue test").ensure_connection())
-    assert broken_host.attempts == 1
+def test_each_new_connection_tries_the_hosts_in_order(broken_host: BrokenHost) -> None:
+    for _ in range(2):
+        run_in_new_thread(lambda: use_dedicated_connection("default", name="pgqueue test").connect())
+    assert broken_host.attempts == 2
 
 
 def test_connection_error_is_summarized_for_every_host(broken_host: BrokenHost) -> None:

@@ -92,6 +92,7 @@ class Outage:
     first_failure_at: float
     last_failure_at: float  # No server was writable before this time.
     writable_at: float  # The new primary acknowledged its first commit.
+    connect_delay: float  # The seconds for which an unresponsive first host delays each new connection.
 
 
 class Producer(threading.Thread):
@@ -171,7 +172,7 @@ class FailoverTest:
 
         self._test_fault("switchover", switch_over)
         self._cluster.wait_for_standbys(second)
-        self._test_fault("killed primary", kill_primary)
+        self._test_fault("killed primary", kill_primary, connect_delay=CONNECT_TIMEOUT_SECONDS)
         self._producer.stop()
         for route in self._routes:
             self._check_nothing_lost_or_duplicated(route)
@@ -194,7 +195,7 @@ class FailoverTest:
             for worker in route.workers:
                 worker.wait_for(lambda worker=worker: worker.is_ready, WITHIN.total_seconds())
 
-    def _test_fault(self, name: str, inject_fault: Callable[[], None]) -> None:
+    def _test_fault(self, name: str, inject_fault: Callable[[], None], *, connect_delay: float = 0) -> None:
         """Cause an outage, let one job of each worker enter `complete()` during it, and check the recovery."""
         producer, old_primary = self._producer, self._producer.primary
         self._wait_for_completions(since=time.time(), jobs=5)
@@ -216,7 +217,7 @@ class FailoverTest:
         )
         writable_at = next(moment for moment in producer.committed_at if moment > producer.failed_at[0])
         failed_at = [moment for moment in producer.failed_at if moment < writable_at]
-        outage = Outage(name, fault_at, failed_at[0], failed_at[-1], writable_at)
+        outage = Outage(name, fault_at, failed_at[0], failed_at[-1], writable_at, connect_delay)
         report(f"{name}: {producer.primary.name} is writable after {writable_at - failed_at[0]:.1f} s")
         self._wait_for_completions(since=outage.last_failure_at, jobs=JOBS_AFTER_RECOVERY)
 
@@ -273,11 +274,16 @@ class FailoverTest:
         if route.database != MULTI_HOST:  # The delay depends on the timers of HAProxy and PgBouncer.
             report(resumed)
             return
-        self._check(resumed, completions[0][0] - outage.writable_at <= RESUME_WITHIN_SECONDS)
-        # The first jobs may wait for a standby to confirm their commit, or for a pool child to find the primary.
-        delayed = sum(seconds >= CONNECT_TIMEOUT_SECONDS for _, seconds in completions)
+        # After the worker's loop has reconnected, the job opens its own connection.
         self._check(
-            f"{subject}: {delayed} of {len(completions)} jobs took as long as the connect timeout",
+            resumed, completions[0][0] - outage.writable_at <= RESUME_WITHIN_SECONDS + outage.connect_delay
+        )
+        # A slot's first job may wait for a standby to confirm its commit, or for a connection. Without reuse, every
+        # job waits for one connection.
+        limit = CONNECT_TIMEOUT_SECONDS + (outage.connect_delay if worker.name.endswith("no-reuse") else 0)
+        delayed = sum(seconds >= limit for _, seconds in completions)
+        self._check(
+            f"{subject}: {delayed} of {len(completions)} jobs took at least {limit:g} s",
             delayed < len(completions) / 2,
         )
 
