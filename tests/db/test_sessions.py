@@ -13,7 +13,11 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.db import sessions
-from django_pgqueue.db.connections import get_backend_pid, replace_lost_connection
+from django_pgqueue.db.connections import (
+    configure_thread_connections,
+    get_backend_pid,
+    replace_lost_connection,
+)
 from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.db.sessions import (
     CURRENT_TRACKER,
@@ -80,17 +84,19 @@ def test_tcp_keepalive_defaults_do_not_override_database_options(
     values = {}
 
     def open_one() -> None:
+        configure_thread_connections("pgqueue w job 0", use_pool=True)
         try:
             connection.ensure_connection()
-            values.update(connection.connection.info.get_parameters())
+            values.update(connection.connection.info.get_parameters(), is_pooled=bool(connection.pool))
         finally:
             connection.close()
             connection.close_pool()
 
-    with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
+    with configure_worker_connections(lease=LEASE, name="pgqueue w job", slots=2):
         thread = threading.Thread(target=open_one)
         thread.start()
         thread.join()
+    assert values["is_pooled"] == bool(options)
     assert {name: values.get(name) for name in KEEPALIVE_OPTIONS} == {
         "connect_timeout": "10",
         "keepalives_idle": "7",

@@ -12,7 +12,7 @@ from django.db import connection
 
 from django_pgqueue import task
 
-from .notes import note, wait_for_gate
+from .notes import note
 
 
 def query() -> None:
@@ -62,19 +62,24 @@ async def arun_forever() -> None:
 
 
 @task
-def use_database(gate: str | None = None) -> None:
+def use_database() -> None:
     query()
-    if gate is not None:
-        note("connected")
-        wait_for_gate(gate)
 
 
 @task
-def leak_connections(count: int) -> None:
+def leak_connections(count: int) -> int:
+    """Connect on `count` threads that never close their connections, and return how many have succeeded."""
+    leaked = []
+
+    def connect() -> None:
+        query()
+        leaked.append(connection.connection)
+
     for _ in range(count):
-        thread = threading.Thread(target=query)
+        thread = threading.Thread(target=connect)
         thread.start()
         thread.join()
+    return len(leaked)
 
 
 def start_loop_and_fail() -> None:

@@ -66,11 +66,15 @@ def test_connection_reuse_can_be_disabled(harness: ProcessHarness, pool: str) ->
 
 @pytest.mark.slow
 @pytest.mark.nightly_variants
-@both_pools
-@pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1, "max_size": 1}}])
+@pytest.mark.parametrize(
+    ("pool", "options"),
+    [("threads", {}), ("processes", {}), ("threads", {"pool": {"min_size": 1, "max_size": 1}})],
+)
 @pytest.mark.compat
 def test_forked_process_opens_its_own_connection(harness: ProcessHarness, pool: str, options: dict) -> None:
-    harness.worker(*FLAGS, "--pool", pool, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
+    slots = "2" if options else "1"  # Slots use Django's pool only if they outnumber it.
+    settings = {"database": {"CONN_MAX_AGE": 0}, "options": options}
+    harness.worker(*FLAGS, "--pool", pool, "--concurrency", slots, settings=settings)
     pid = run(harness, "ask")
     for queries_first in (False, True):
         assert run(harness, "query_in_fork", queries_first) != pid

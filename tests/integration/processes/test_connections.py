@@ -98,7 +98,7 @@ def test_exhausted_connection_pool_does_not_block_heartbeat(harness: ProcessHarn
     assert worker.wait() == 0, worker.output
 
 
-def test_default_connection_pool_size_matches_concurrency(harness: ProcessHarness) -> None:
+def test_slots_bypass_connection_pool_without_max_size(harness: ProcessHarness) -> None:
     """Outside a worker, `"pool": True` creates a pool of four connections."""
     harness.worker(
         "--concurrency", "8", settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}}
@@ -344,7 +344,7 @@ POOLED = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "
 
 @pytest.mark.slow
 def test_pooled_connection_settings_are_reset_between_jobs(harness: ProcessHarness) -> None:
-    harness.worker("--concurrency", "1", settings=POOLED)
+    harness.worker("--concurrency", "2", settings=POOLED)
     before = harness.wait_state(harness.enqueue("report_traces"), "done")["result"]
     harness.wait_state(harness.enqueue("change_environment", "set"), "done")
     assert harness.wait_state(harness.enqueue("report_traces"), "done")["result"] == before

@@ -50,26 +50,15 @@ SMALL_POOL = {
 @pytest.mark.compat
 @both_pools
 def test_threads_of_a_task_cannot_use_up_the_connection_pool(harness: ProcessHarness, pool: str) -> None:
-    worker = harness.worker("--pool", pool, "--concurrency", "3", "--lease", "60", settings=SMALL_POOL)
-    harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 3), "done")
+    harness.worker("--pool", pool, "--concurrency", "3", "--lease", "60", settings=SMALL_POOL)
+    leaking_job = harness.wait_state(harness.enqueue(f"{TASKS}.leak_connections", 3), "done")
+    assert leaking_job["result"] == 3
     job = harness.enqueue(f"{TASKS}.use_database")
     harness.wait_state(job, "done")
-    assert (harness.brief(job), worker.returncode) == (("done", 1, 1), None)
+    assert harness.brief(job) == ("done", 1, 1)
 
 
-def test_worker_keeps_running_while_running_jobs_use_whole_connection_pool(harness: ProcessHarness) -> None:
-    worker = harness.worker("--lease", "60", settings=SMALL_POOL)
-    for _ in range(2):
-        harness.enqueue(f"{TASKS}.use_database", "end")
-    harness.wait_note("connected", count=2)
-    harness.enqueue(f"{TASKS}.use_database")
-    worker.wait_for(lambda: worker.output.count("no database connection available") >= 2, seconds=60)
-    harness.open("end")
-    harness.wait_all_done(3)
-    assert worker.returncode is None
-
-
-def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: ProcessHarness) -> None:
+def test_job_runs_once_connection_pool_can_connect_again(harness: ProcessHarness) -> None:
     """The pool stays empty for a while after the server accepts connections again, because it backs off."""
     worker = harness.worker("--lease", "60", settings=SMALL_POOL)
     database = harness.sql("SELECT current_database() AS name")[0]["name"]
@@ -81,7 +70,7 @@ def test_worker_keeps_running_while_connection_pool_cannot_connect(harness: Proc
     finally:
         harness.sql(f"ALTER DATABASE {database} ALLOW_CONNECTIONS true", url=maintenance_url)
     harness.wait_state(job, "done")
-    assert worker.returncode is None
+    assert harness.failures(job) == []
 
 
 @pytest.mark.compat

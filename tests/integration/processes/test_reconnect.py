@@ -112,7 +112,8 @@ def test_job_context_methods_wait_until_database_outage_ends(isolated_harness, s
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [stopped, pytest.param(read_only, marks=pytest.mark.nightly)])
 def test_job_context_methods_wait_for_database_when_using_connection_pool(isolated_harness, server, outage):
-    worker = start_worker(isolated_harness, database={"CONN_MAX_AGE": 0}, options={"pool": {"timeout": 3}})
+    options = {"pool": {"min_size": 2, "max_size": 2, "timeout": 3}}
+    worker = start_worker(isolated_harness, slots=3, database={"CONN_MAX_AGE": 0}, options=options)
     jobs = [start(isolated_harness, name, "complete") for name in ("enter", "aenter")]
     with outage(isolated_harness, server):
         enter_blocks(isolated_harness, worker, jobs)
@@ -139,12 +140,14 @@ def tenant_table(isolated_harness: ProcessHarness) -> None:
 
 @pytest.mark.slow
 @pytest.mark.nightly_variants
-@pools
-@pytest.mark.parametrize("options", [{}, {"pool": True}])
+@pytest.mark.parametrize(
+    ("pool", "options"), [("threads", {}), ("processes", {}), ("threads", {"pool": {"max_size": 7}})]
+)
 def test_attempt_fails_instead_of_replacing_a_changed_session(isolated_harness, tenant_table, pool, options):
     harness = isolated_harness
+    slots = 8 if options else 7  # Slots use Django's pool only if they outnumber it.
     start_worker(
-        harness, pool, slots=7, tasks=SCHEMA_MIDDLEWARE, database={"CONN_MAX_AGE": 0}, options=options
+        harness, pool, slots=slots, tasks=SCHEMA_MIDDLEWARE, database={"CONN_MAX_AGE": 0}, options=options
     )
     jobs = [start(harness, name, block) for name in ("enter", "aenter") for block in ("complete", "fence")]
     jobs += [

@@ -252,18 +252,22 @@ def test_tenant_survives_reconnection_and_does_not_reach_next_job(
     project.shell(
         """
         from customers.models import Customer
+        from django_pgqueue import Limit
         from mysite.tasks import *
 
         Customer(schema_name="north").save()
+        one_at_a_time = Limit("tenants", concurrency=1)
         for runs_query in (True, False):
-            select_tenant.enqueue(runs_query)
-            report.enqueue()
-        complete_after_disconnect.enqueue()
-        continue_after_lost_commit_reply.enqueue()
+            select_tenant.using(limit=one_at_a_time).enqueue(runs_query)
+            report.using(limit=one_at_a_time).enqueue()
+        complete_after_disconnect.using(limit=one_at_a_time).enqueue()
+        continue_after_lost_commit_reply.using(limit=one_at_a_time).enqueue()
         """
     )
 
-    output = project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
+    # Slots use Django's pool only if they outnumber it.
+    slots = "2" if "max_size" in settings else "1"
+    output = project.manage("runworker", "--batch", "--concurrency", slots, "--pool", pool)
 
     assert "After the commit: ['north', 'north']" in output
     *results, reconnected, _ = (

@@ -112,9 +112,8 @@ CONNECTIONS = "pg_stat_activity WHERE datname = current_database() AND backend_t
 @pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_connection_count_matches_documented_formula(harness: ProcessHarness, pool: str) -> None:
-    """Count all new connections, because idle pooled connections have no application name."""
+    """Count all new connections, because those of Django's pool would have no application name while idle."""
     slots = 5
-    options = {"pool": True}
     before = harness.sql(f"SELECT array_agg(pid) AS pids FROM {CONNECTIONS}")[0]["pids"]
 
     def count() -> int:
@@ -123,12 +122,12 @@ def test_connection_count_matches_documented_formula(harness: ProcessHarness, po
         )
 
     flags = ("--pool", pool, "--concurrency", str(slots), "--lease", "30")
-    harness.worker(*flags, settings={"database": {"CONN_MAX_AGE": 0}, "options": options})
+    harness.worker(*flags, settings={"database": {"CONN_MAX_AGE": 0}, "options": {"pool": True}})
     harness.wait(lambda: count() == 3, "the worker has opened its three connections")
     for job in [harness.enqueue("ask", "end") for _ in range(slots)]:
         harness.wait_note("asked", job)
-    limit = minimum = 3 + slots
-    harness.wait(lambda: count() >= minimum, lambda: f"{minimum} connections, not {count()}")
+    limit = 3 + slots
+    harness.wait(lambda: count() >= limit, lambda: f"{limit} connections, not {count()}")
     harness.assert_remains_true(lambda: count() <= limit, 2, f"no more than {limit}")
     harness.open("end")
 

@@ -253,7 +253,7 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness:
 @pytest.mark.slow
 def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
-    harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "1", settings=settings)
+    harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "2", settings=settings)
     harness.wait_state(enqueue(harness, "block_forever", max_attempts=1), "failed")
     after = harness.enqueue("report_traces", max_attempts=1)
     harness.wait_state(after, "done")
