@@ -281,7 +281,7 @@ def shut_down_socket(connection: BaseDatabaseWrapper) -> None:
     raw: RawConnection | None = connection.connection
     if raw is None:
         return
-    with suppress(Exception), socket.socket(fileno=raw.fileno()) as watched_socket:
+    with suppress(OSError, psycopg.Error), socket.socket(fileno=raw.fileno()) as watched_socket:
         try:
             watched_socket.shutdown(socket.SHUT_RDWR)
         finally:

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import subprocess
+import threading
 import time
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -27,8 +28,14 @@ def run_query(seconds: float = 300) -> None:
     connection.cursor().execute("SELECT pg_sleep(%s)", [seconds])
 
 
+def compute() -> None:
+    time.sleep(0.01)
+    if threading.current_thread() is not threading.main_thread():  # A child needs no check.
+        CURRENT_JOB.get().raise_if_timed_out()
+
+
 ACTIVITIES = {
-    "python": lambda: (time.sleep(0.01), CURRENT_JOB.get().raise_if_timed_out()),
+    "python": compute,
     "system call": lambda: time.sleep(300),
     "query": run_query,
     "short queries": lambda: run_query(0),

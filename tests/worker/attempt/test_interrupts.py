@@ -16,6 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.contrib.auth.models import Permission
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.expressions import RawSQL
@@ -172,7 +173,22 @@ def write_in_atomic_block() -> None:
         create_order("late")
 
 
+class Customer:
+    @property
+    def debt(self) -> int:
+        return Order.objects.count()
+
+
+def read_property_in_template() -> None:
+    Engine().from_string("{% if customer.debt > 0 %}please pay{% endif %}").render(
+        Context({"customer": Customer()})
+    )
+
+
 NEXT_QUERIES = {
+    # Django runs these two inside its own except blocks.
+    "foreign key": lambda: Permission(content_type_id=1).content_type,
+    "template": read_property_in_template,
     "orm": lambda: create_order("late"),
     "atomic": write_in_atomic_block,
     "other database": lambda: execute(using="other"),
@@ -240,6 +256,7 @@ def test_timeout_spares_the_cleanup_after_a_later_error(make_harness: MakeHarnes
                 raise TimeoutError
         finally:
             execute("SELECT pg_sleep(0.2)")
+            read_property_in_template()
             create_order("cleanup")
 
     run_until_timeout(make_harness(1), body)
