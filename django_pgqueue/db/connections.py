@@ -330,13 +330,8 @@ def enable_autocommit(alias: str) -> None:
 @contextmanager
 def use_temporary_connection(alias: str) -> Iterator[BaseDatabaseWrapper]:
     """Run the current thread's queries on `alias` on a new connection during the block, and then close it."""
-    with closing(copy_connection(alias)) as inner, use_connection(inner):
+    with closing(connections[alias].copy()) as inner, use_connection(inner):
         yield inner
-
-
-def copy_connection(alias: str) -> BaseDatabaseWrapper:
-    """Return another connection to the database `alias`, which opens on first use. The caller must close it."""
-    return connections[alias].copy()
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -78,7 +78,7 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
                 if current_name.startswith("pgqueue ")
                 else {**settings, "application_name": name[:63]}
             )
-            applied = _set_supported_settings(raw, named_settings)
+            applied = apply_session_settings(raw, named_settings)
             enable_stale_statement_retry(raw)
             watch_session(connection, applied)
             if applied is not None:
@@ -118,19 +118,11 @@ def get_keepalive_settings(lease: timedelta) -> dict[str, str]:
     }
 
 
-def apply_session_settings(connection: BaseDatabaseWrapper, settings: Mapping[str, str]) -> bool:
-    """Apply PostgreSQL settings to the connection's session, and return True.
-
-    If the connection goes through a pooler such as PgBouncer, other clients share the session. In that case,
-    change nothing and return False.
-    """
-    return _set_supported_settings(connection.connection, settings) is not None
-
-
-def _set_supported_settings(raw: RawConnection, settings: Mapping[str, str]) -> dict[str, str] | None:
+def apply_session_settings(raw: RawConnection, settings: Mapping[str, str]) -> dict[str, str] | None:
     """Apply the given session settings, skipping any that the server rejects, and return those applied.
 
-    If the connection goes through a pooler such as PgBouncer, change nothing and return None.
+    If the connection goes through a pooler such as PgBouncer, other clients share the session. In that case,
+    change nothing and return None.
     """
     try:
         return dict(settings) if _set_session_parameters(raw, settings) else None
@@ -338,19 +330,6 @@ def find_undersized_pools(slots: int) -> Iterator[tuple[str, int]]:
             yield alias, size
 
 
-def _build_pool_reset_callback(
-    project_reset: Callable[[RawConnection], None] | None,
-) -> Callable[[RawConnection], None]:
-    if project_reset is None:
-        return reset_pooled_session
-
-    def reset_connection(raw: RawConnection) -> None:
-        reset_pooled_session(raw)
-        project_reset(raw)
-
-    return reset_connection
-
-
 # Client-side options that detect an unreachable server. Values in DATABASES take precedence.
 KEEPALIVE_OPTIONS = {
     "connect_timeout": 10,
@@ -398,7 +377,12 @@ class _DatabaseOptionsOverride:
                         self._create_slot_pool(alias, options["pool"])
 
     def _create_slot_pool(self, alias: str, options: Mapping[str, Any]) -> None:
-        self.slot_pools[alias] = {**options, "reset": _build_pool_reset_callback(options.get("reset"))}
+        def reset(raw: RawConnection) -> None:
+            reset_pooled_session(raw)
+            if (project_reset := options.get("reset")) is not None:
+                project_reset(raw)
+
+        self.slot_pools[alias] = {**options, "reset": reset}
         wrapper = connections.create_connection(alias).copy()
         wrapper.settings_dict["OPTIONS"]["pool"] = self.slot_pools[alias]
         with suppress(ImproperlyConfigured):  # Raised again when the database is used.

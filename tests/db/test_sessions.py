@@ -120,8 +120,8 @@ def test_unsupported_session_setting_is_skipped() -> None:
     """For example, Windows servers do not support `client_connection_check_interval`."""
     connection.ensure_connection()
     assert sessions.apply_session_settings(
-        connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"}
-    )
+        connection.connection, {"no_such_setting": "1", "client_connection_check_interval": "3000"}
+    ) == {"client_connection_check_interval": "3000"}
     assert get_setting("client_connection_check_interval") == "3s"
 
 
