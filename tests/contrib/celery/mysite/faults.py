@@ -53,7 +53,7 @@ def call_task_on_commit():
 
 def spin():
     while True:
-        time.sleep(0.01)
+        connection.cursor().execute("SELECT pg_sleep(0.01)")  # In a thread, a limit interrupts only queries.
 
 
 ACTIONS = {
