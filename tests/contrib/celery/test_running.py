@@ -110,8 +110,11 @@ def test_violation_of_a_deferred_constraint_is_the_tasks_failure(site: Site, key
     assert (state, error.partition("(")[0], site.count_rows(key)) == ("FAILURE", "IntegrityError", 0)
 
 
-def test_error_in_an_on_commit_callback_does_not_skip_the_rest_of_the_trace(site: Site, key: str) -> None:
-    site.run("write_traced.apply_async([key, 'fail on commit'], task_id=key).id", key=key)
+@pytest.mark.parametrize("ending", ["fail on commit", "cancel on commit"])
+def test_error_in_an_on_commit_callback_does_not_skip_the_rest_of_the_trace(
+    site: Site, key: str, ending: str
+) -> None:
+    site.run("write_traced.apply_async([key, ending], task_id=key).id", key=key, ending=ending)
     site.wait_for_note(key, "task_postrun")
     assert {"on_success", "after_return"} <= set(site.events(key))
     assert (site.wait_for_result(key)[0], site.count_rows(key)) == ("SUCCESS", 1)

@@ -14,6 +14,7 @@ from celery.utils.log import get_task_logger
 from django.contrib.auth.models import Permission
 from django.db import connection, transaction
 
+from django_pgqueue import JobCancelled
 from django_pgqueue.contrib.celery import complete, get_job_context
 
 from .models import Row
@@ -258,6 +259,10 @@ def fail_late(key):
 # Fenced writes.
 
 
+def raise_job_cancelled():
+    raise JobCancelled
+
+
 def write_and_end(self, key, ending="return", using="default"):
     with nullcontext() if getattr(self, "transactional", False) else complete():
         Row.objects.using(using).create(key=key)
@@ -266,6 +271,8 @@ def write_and_end(self, key, ending="return", using="default"):
             Permission.objects.create(codename=key, content_type_id=0)
         if ending == "fail on commit":
             transaction.on_commit(lambda: 1 / 0)
+        if ending == "cancel on commit":
+            transaction.on_commit(raise_job_cancelled)
     if ending == "wait":
         wait_at_gate(key)
     if ending == "fail":
