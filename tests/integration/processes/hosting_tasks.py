@@ -6,11 +6,12 @@ import multiprocessing.util
 import threading
 import time
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from datetime import timedelta
 
 from asgiref.sync import sync_to_async
 from django.db import connection
 
-from django_pgqueue import task
+from django_pgqueue import JobContext, task
 
 from .notes import note
 
@@ -80,6 +81,13 @@ def leak_connections(count: int) -> int:
         thread.start()
         thread.join()
     return len(leaked)
+
+
+@task(takes_context=True, timeout=timedelta(seconds=0.3))
+def time_out(context: JobContext) -> None:
+    while True:
+        context.check()
+        time.sleep(0.01)
 
 
 def start_loop_and_fail() -> None:

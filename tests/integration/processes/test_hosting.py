@@ -119,7 +119,7 @@ def test_prefetch_after_small_jobs_does_not_load_hundreds_of_large_ones(
 @pytest.mark.nightly_variants
 @both_pools
 def test_verbose_worker_logs_traceback_of_every_attempt_once(harness: ProcessHarness, pool: str) -> None:
-    for name, *args in [("leak_loop",), ("aleak_loop", True), ("log_forever",)]:
+    for name, *args in [("leak_loop",), ("aleak_loop", True), ("time_out",)]:
         harness.enqueue(f"{TASKS}.{name}", *args)
     flags = ("--pool", pool, "--concurrency", "1", "--max-tasks", "3", "--prefetch", "0", "-v", "2")
     settings = {"tasks": {"TIMEOUT_GRACE": 60}}
