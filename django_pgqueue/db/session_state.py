@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any
@@ -25,7 +25,7 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
-from .driver import RawConnection, execute_raw, interruptible_query
+from .driver import RawConnection, execute_interruptibly, execute_raw, interruptible_query
 from .sql import OWN_STATEMENT
 
 # Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
@@ -202,26 +202,24 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
 
 
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
-    def watch(statement: object) -> AbstractContextManager[None]:
-        session.record_statement(statement)
-        return interruptible_query(statement)
-
     class WatchingCursor(cursor_class):  # type: ignore[misc]
         def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            with watch(query):
-                return super().execute(query, *args, **kwargs)
+            session.record_statement(query)
+            return execute_interruptibly(super().execute, query, *args, **kwargs)
 
         def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            with watch(query):
-                return super().executemany(query, *args, **kwargs)
+            session.record_statement(query)
+            return execute_interruptibly(super().executemany, query, *args, **kwargs)
 
         def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            with watch(query):
+            session.record_statement(query)
+            with interruptible_query(query):
                 yield from super().stream(query, *args, **kwargs)
 
         @contextmanager
         def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-            with watch(statement), super().copy(statement, *args, **kwargs) as copy:
+            session.record_statement(statement)
+            with interruptible_query(statement), super().copy(statement, *args, **kwargs) as copy:
                 yield copy
 
     return WatchingCursor
