@@ -53,7 +53,7 @@ def install_python(prefix: Path) -> Path:
 
 
 def run_tests(python: Path, folder: Path, options: list[str]) -> int:
-    """Run the commands of the workflow's Windows job, and return pytest's exit code."""
+    """Run the commands of the workflow's Windows job, and return the exit code of the last that ran."""
     with run_postgresql(folder / "postgresql") as url:
         env = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PG"))},
@@ -62,10 +62,16 @@ def run_tests(python: Path, folder: Path, options: list[str]) -> int:
             "SITE_DATABASE_URL": url,
         }
         run = partial(subprocess.run, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)
+
+        def run_python(*arguments: str) -> int:
+            # Under Wine, Python cannot start if its output is redirected to a file.
+            process = run(["wine", python, *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            sys.stdout.buffer.write(process.stdout)
+            return process.returncode
+
         try:
             run(["wine", "winecfg", "-v", "win10"], check=True)
-            run(["wine", python, *MIGRATE.split()], check=True)
-            return run(["wine", python, *PYTEST.split(), *options]).returncode
+            return run_python(*MIGRATE.split()) or run_python(*PYTEST.split(), *options)
         finally:
             run(["wineserver", "--kill"])  # Ends only the processes of WINEPREFIX.
 
