@@ -178,6 +178,16 @@ def get_idle_pooled_connections() -> list[BaseDatabaseWrapper]:
     ]
 
 
+@contextmanager
+def return_pooled_connection_afterwards(alias: str) -> Iterator[None]:
+    """Return a connection that the block takes from Django's pool, whose size must not limit jobs without queries."""
+    connection = connections[alias]
+    was_connected = connection.connection is not None  # If so, middleware may have prepared the session.
+    yield
+    if not was_connected and connection in get_idle_pooled_connections():
+        connection.close()
+
+
 def discard_all_connections() -> None:
     """Close and forget this thread's database connections, so that Django creates new ones."""
     for connection in connections.all(initialized_only=True):

@@ -62,6 +62,8 @@ class ClaimSize:
             It also stops before a rate-limited job, because such jobs could accumulate and then start together,
             before a job that can expire, because a crash would let it start late, and before a job that needs
             isolation.
+        may_reserve: Whether a claim beyond `free_slots` may *reserve* new jobs that have a single attempt or can
+            expire, instead of stopping before them. It then leaves their attempt for `jobs.start` to count.
         prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
         max_isolated: The maximum number of jobs that need isolation, because they may be crashing their workers.
             By default, they are claimed like other jobs.
@@ -69,6 +71,7 @@ class ClaimSize:
 
     limit: int = 1
     free_slots: int | None = None
+    may_reserve: bool = False
     prefetch_bytes: int = MAX_PREFETCH_BYTES
     max_isolated: int | None = None
 
@@ -117,7 +120,8 @@ def claim(
             WITH candidate AS MATERIALIZED ({_candidates_sql[cache_key]}), cutoff AS ({_PREFETCH_CUTOFF})
             UPDATE django_pgqueue_job AS j
             SET state = 'running', generation = j.generation + 1,
-                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT}
+                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_CLAIM},
+                attempts = CASE WHEN {_IS_RESERVED} THEN 0 ELSE {NEXT_ATTEMPT} END
             WHERE {_IS_CANDIDATE_BEFORE_CUTOFF}
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
@@ -127,6 +131,8 @@ def claim(
 # The results of _compile_candidates(). Compiling the query takes longer than running it.
 _candidates_sql: dict[tuple[str, ...], str] = {}
 
+# A reserved job is running with `attempts = 0`, so a crash or a release treats it like any job with attempts left.
+_IS_RESERVED = "(%(reserves)s AND attempts = 0 AND (max_attempts = 1 OR expires_at IS NOT NULL))"
 # The first candidate without a free slot that needs one, or whose payload exceeds the budget. The LIMIT keeps
 # PostgreSQL from reading the payloads of the remaining candidates, which may be large.
 _PREFETCH_CUTOFF = """
@@ -153,25 +159,28 @@ _TIMESTAMP_COLUMNS = ", ".join(
     for column in ("j.enqueued_at", "j.started_at")
 )
 # The fields of Lease, in order. worker_ids is returned only if the job was claimed before.
-LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, j.attempts, j.max_attempts, j.task, j.queue,
+LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, GREATEST(j.attempts, 1), j.max_attempts, j.task, j.queue,
     j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
               j.limit_key, j.has_rate_limit, j.headers::text,
-              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents, j.needs_isolation"""
+              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents, j.needs_isolation,
+              j.attempts = 0"""
 # The seconds between the job's due time and this claim. NULL if the job may already have run since
 # `run_after`.
 SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN date_part('epoch', statement_timestamp() - GREATEST(j.run_after, j.enqueued_at)) END"""
-# The assignments that count an attempt and record its worker. 2147483646 is one less than PostgreSQL's
-# largest integer, so adding 1 cannot overflow and fail the claim for the whole batch. Only the last
-# MAX_WORKER_IDS workers are kept: entry i belongs to generation `generation - cardinality(worker_ids) + i`.
-RECORD_ATTEMPT = f"""attempts = LEAST(j.attempts, 2147483646) + 1,
+# 2147483646 is one less than PostgreSQL's largest integer, so adding 1 cannot overflow and fail the whole batch.
+NEXT_ATTEMPT = "LEAST(j.attempts, 2147483646) + 1"
+# The assignments that record a claim's worker and time. Only the last MAX_WORKER_IDS workers are kept: entry i
+# belongs to generation `generation - cardinality(worker_ids) + i`.
+RECORD_CLAIM = f"""
         worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {MAX_WORKER_IDS - 2}, 1):],
         started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
 
 
 def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSize) -> dict[str, Any]:
     positions = [selection.after.get(queue, QUEUE_START) for queue in queues]
+    free_slots = size.limit if size.free_slots is None else size.free_slots
     return {
         "queues": list(queues),
         "after_priorities": [priority for priority, _ in positions],
@@ -179,7 +188,8 @@ def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSiz
         "only_ids": list(selection.only_ids or ()),
         "skip_tasks": list(selection.skip_tasks),
         "limit": size.limit,
-        "free_slots": size.limit if size.free_slots is None else size.free_slots,
+        "free_slots": free_slots,
+        "reserves": size.may_reserve and free_slots < size.limit,
         "prefetch_bytes": size.prefetch_bytes,
         "max_isolated": size.max_isolated,
     }
@@ -229,8 +239,8 @@ def _compile_candidates(jobs: QuerySet[Job]) -> str:
         "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
     )
     return f"""
-        SELECT id, payload, attempts >= max_attempts - 1 OR has_rate_limit OR needs_isolation
-                   OR expires_at IS NOT NULL AS needs_slot,
+        SELECT id, payload, (attempts >= max_attempts - 1 OR expires_at IS NOT NULL) AND NOT {_IS_RESERVED}
+                   OR has_rate_limit OR needs_isolation AS needs_slot,
                needs_isolation, row_number() OVER () AS number
         FROM (
             SELECT job.*

@@ -18,7 +18,7 @@ from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import is_lock_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
-from .claim import LEASE_COLUMNS, RECORD_ATTEMPT, fetch_leases
+from .claim import LEASE_COLUMNS, NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
 from .lease import (
     Lease,
     LeaseKey,
@@ -55,18 +55,18 @@ _IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at
+               j.task, j.last_attempted_at, CASE WHEN j.attempts = 0 THEN ' before the job started' END AS detail
         FROM django_pgqueue_job AS j WHERE {_HAS_EXPIRED_LEASE} AND {_IS_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
                                             message, traceback, will_retry, lease_expired_at)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               'The lease expired; the job was claimed again.', '', true, lease_until FROM candidate
+               concat('The lease expired', detail, '; the job was claimed again.'), '', true, lease_until FROM candidate
     )
     UPDATE django_pgqueue_job AS j
     SET state = 'running', generation = j.generation + 1,
-        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_ATTEMPT},
+        lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_CLAIM}, attempts = {NEXT_ATTEMPT},
         needs_isolation = NULLIF({NEEDS_ISOLATION}, false)
     WHERE j.id = ANY (ARRAY(SELECT id FROM candidate))
     RETURNING {LEASE_COLUMNS}, NULL::float8

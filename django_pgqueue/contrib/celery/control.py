@@ -180,7 +180,7 @@ def _describe_job(job: Job, worker: WorkerStatus, *, safe: bool = False) -> dict
     if not safe:
         with suppress(KombuError):
             args, kwargs, _ = open_message(message, accept={"application/json"}).payload
-    is_running = job.state == State.RUNNING and job.last_attempted_at is not None
+    is_running = job.state == State.RUNNING and job.attempts > 0 and job.last_attempted_at is not None
     return {
         "id": headers["id"],
         "name": headers.get("shadow") or headers["task"],
@@ -198,8 +198,8 @@ def _describe_job(job: Job, worker: WorkerStatus, *, safe: bool = False) -> dict
     }
 
 
-def _list_active_jobs(worker: WorkerStatus, using: str, *, safe: bool = False) -> list[dict[str, Any]]:
-    jobs = _get_jobs(using).filter(state=State.RUNNING).defer("payload").order_by("pk")
+def _list_claimed_jobs(worker: WorkerStatus, using: str, *, which: Q, safe: bool) -> list[dict[str, Any]]:
+    jobs = _get_jobs(using).filter(which, state=State.RUNNING).defer("payload").order_by("pk")
     return [_describe_job(job, worker, safe=safe) for job in jobs if job.worker_ids[-1:] == [worker.id]]
 
 
@@ -244,8 +244,8 @@ COMMANDS: dict[str, Callable[..., Reply]] = {
     "terminate": partial(_revoke, terminate=True),
     "revoke_by_stamped_headers": _revoke_by_stamps,
     "ping": lambda **kwargs: lambda worker, using: {"ok": "pong"},
-    "active": lambda safe=False, **kwargs: partial(_list_active_jobs, safe=safe),
-    "reserved": lambda **kwargs: lambda worker, using: [],  # A job that is waiting belongs to no worker.
+    "active": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=Q(attempts__gt=0), safe=safe),
+    "reserved": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=Q(attempts=0), safe=safe),
     "scheduled": _list_scheduled_jobs,
     "active_queues": lambda **kwargs: _list_queues,
     "registered": lambda **kwargs: _list_task_names,

@@ -9,9 +9,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from hashlib import sha256
 
-from django.db import connections
-
-from ...db.connections import get_idle_pooled_connections
+from ...db.connections import return_pooled_connection_afterwards
 from ...db.sql import fetch_all
 from ...models.revocation import REVOCATION_PERIOD, Revocation
 
@@ -39,14 +37,9 @@ def is_revoked(job_id: int, enqueued: int, keys: Sequence[str], *, using: str) -
         "since": enqueued - REVOCATION_PERIOD // timedelta(microseconds=1),
         "id": job_id,
     }
-    connection = connections[using]
-    was_connected = connection.connection is not None  # If so, middleware may have prepared the session.
-    rows = fetch_all(SELECT_REVOCATIONS, params, using)
-    if rows:
-        rows = fetch_all(SELECT_APPLICABLE_REVOCATIONS, params, using)
-    if not was_connected and connection in get_idle_pooled_connections():
-        connection.close()  # Otherwise, the pool's size would limit even the tasks that run no query.
-    return bool(rows)
+    with return_pooled_connection_afterwards(using):
+        rows = fetch_all(SELECT_REVOCATIONS, params, using)
+        return bool(rows and fetch_all(SELECT_APPLICABLE_REVOCATIONS, params, using))
 
 
 def _hash_key(key: str) -> str:

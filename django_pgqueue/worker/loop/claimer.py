@@ -19,7 +19,7 @@ from ...log import log_extra, logger
 from ...policies.queues import QueueSelector, claim_within_limits
 from ..attempt.loader import UnimportableTaskTracker
 from ..leases import LeaseRegistry
-from ..options import WorkerSettings
+from ..options import PoolKind, WorkerSettings
 from ..polling import ClaimThrottle, LiveWorkerCounts
 from .planning import ClaimAction, ClaimPlan
 
@@ -29,6 +29,9 @@ ORPHAN_CHECK_SECONDS = 0.5
 CONTENDED_RETRY_SECONDS = 0.02
 # With --strict-order, how long such a lock may hold up the later queues. Another worker's claim is much shorter.
 MAX_CONTENDED_SECONDS = 1.0
+# A reserved job needs its slot's connection even if it runs no query. More threads than this could exhaust the
+# server's connections, and gain little, because many of them share each claim.
+MAX_RESERVING_THREADS = 8
 
 
 class JobClaimer:
@@ -52,6 +55,9 @@ class JobClaimer:
         )
         self._throttle = ClaimThrottle(fleet, settings.interval.total_seconds())
         self.errors = StepErrorHandler("claim jobs")
+        self._may_reserve = (
+            settings.pool == PoolKind.PROCESSES or settings.concurrency <= MAX_RESERVING_THREADS
+        )
         self.is_prefetch_suspended = False
         self._is_contended = False
         self._contended_since: float | None = None  # Since when a locked queue has kept a slot free.
@@ -100,6 +106,7 @@ class JobClaimer:
         size = ClaimSize(
             limit=plan.limit,
             free_slots=plan.free_slots,
+            may_reserve=self._may_reserve and plan.snapshot is not None and plan.snapshot.prefetch > 0,
             prefetch_bytes=MAX_PREFETCH_BYTES - held_bytes,
             max_isolated=0 if self._registry.has_isolated_job else 1,
         )
@@ -242,13 +249,13 @@ class JobClaimer:
         """Return whether the job may be claimed only when the worker can start it immediately.
 
         This applies to a job's last attempt, to rate-limited jobs, to jobs that need isolation or can expire, and to
-        jobs in a queue with a concurrency limit.
+        jobs in a queue with a concurrency limit. The exception is a first attempt that a claim could reserve.
         """
+        is_reservable = self._may_reserve and lease.attempt == 1
         return (
-            lease.is_last_attempt
+            ((lease.is_last_attempt or lease.expires_in is not None) and not is_reservable)
             or lease.has_rate_limit
             or lease.needs_isolation
-            or lease.expires_in is not None
             or lease.queue in self.concurrency_limited_queues
         )
 

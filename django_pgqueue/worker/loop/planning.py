@@ -23,6 +23,8 @@ MAX_GATHER_SECONDS = 0.025
 PREFETCH_SECONDS = 0.05
 # A prefetched job that has waited this long for a slot is released, so that another worker can run it.
 MAX_PREFETCH_WAIT_SECONDS = 0.5
+# An estimate of the time for which committing a reserved job's start occupies its slot.
+START_SECONDS = 0.002
 
 
 class JobWithExpiredLease(NamedTuple):
@@ -139,7 +141,14 @@ class Prefetcher:
 
     def record_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Update the average job duration from the attempts that started. Pass each outcome only once."""
-        durations = [outcome.seconds for outcome in outcomes if outcome.has_started]
+        durations = [
+            outcome.seconds + (START_SECONDS if outcome.lease.is_reserved else 0.0)
+            for outcome in outcomes
+            if outcome.has_started
+        ]
+        if any(outcome.lease.is_reserved and outcome.is_released_before_start for outcome in outcomes):
+            self.reset()  # A slot may be unable to record starts. Without a prefetch, the claim counts the attempt.
+            return
         if not durations:
             return
         mean = sum(durations) / len(durations)

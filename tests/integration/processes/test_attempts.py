@@ -92,7 +92,7 @@ CHILD_DIES = {("plain", "die"): (Result("failed", 1, 1, ["crashed"]), Result("do
 def test_each_way_for_a_task_to_end_gives_the_documented_result(harness: ProcessHarness, pool: str) -> None:
     rows = ROWS | (CHILD_DIES if pool == "processes" else {})
     jobs = {row: [enqueue(harness, *row, attempts) for attempts in (ONE, SEVERAL)] for row in rows}
-    start_worker(harness, pool, 2)
+    start_worker(harness, pool, 2, "--prefetch", "0")  # The tasks misbehave only in their first generation.
     wait_until_all_finished(harness)
     assert {row: tuple(get_result(harness, job) for job in pair) for row, pair in jobs.items()} == rows
     for row in [("plain", "deadlock in complete"), ("plain", "no connection")]:
@@ -115,7 +115,7 @@ def test_postponed_job_keeps_its_expiry_time_until_its_function_starts(
         enqueue(harness, task, "no connection", SEVERAL, expires_at="2999-01-01T00:00Z")
         for task in ("with_middleware", "plain")
     ]
-    start_worker(harness, pool, 2)
+    start_worker(harness, pool, 2, "--prefetch", "0")  # Recording a start would use a connection.
     harness.wait(lambda: all(map(harness.events, jobs)), "the jobs are postponed")
     assert [harness.job(job)["expires_at"] is not None for job in jobs] == [True, False]
 
