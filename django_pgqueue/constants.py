@@ -76,6 +76,7 @@ class JobWriteKind(TextChoices):
     COMPLETE = "complete", _("complete")
     FAIL = "fail", _("fail")
     RELEASE = "release", _("release")
+    START = "start", _("start")
     RENEW = "renew", _("renew")
     FENCE = "fence", _("fence")
     EFFECT = "effect", _("effect")

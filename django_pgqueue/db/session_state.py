@@ -13,23 +13,20 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
-from django.db import OperationalError, connections
+from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from .driver import RawConnection, execute_interruptibly, execute_raw, interruptible_query
 from .sql import OWN_STATEMENT
-
-if TYPE_CHECKING:
-    from psycopg.pq.abc import PGresult
 
 # Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
 MAX_CACHED_CHARS = 4000
@@ -105,8 +102,9 @@ class Session:
             lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
         is_used: Whether a statement has run since the slot last cleaned up.
-        prepared: The names that `execute_frequent_statement()` has prepared, or None if it must not prepare any,
-            because a pooler, a pool or psycopg could discard them.
+        can_prepare: Whether a statement that SQL's PREPARE has created lasts until the next reset. A pooler, Django's
+            pool and psycopg's own prepared statements can each discard it earlier.
+        has_prepared_start: Whether `jobs.start` has prepared its statement since the last reset.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
@@ -119,8 +117,8 @@ class Session:
         self.is_lost = self.is_used = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
-        can_prepare = self.is_direct and not self._is_pooled and raw.prepare_threshold is None
-        self.prepared: set[str] | None = set() if can_prepare else None
+        self.can_prepare = self.is_direct and not self._is_pooled and raw.prepare_threshold is None
+        self.has_prepared_start = False
         raw.cursor_factory = _build_watching_cursor(raw.cursor_factory, self)
         raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
         self._client_settings = _get_client_settings(raw)
@@ -157,9 +155,7 @@ class Session:
         while raw.pgconn.notifies():
             pass
         list(raw.notifies(timeout=0))
-        self.needs_reset, self.change = False, None
-        if self.prepared:
-            self.prepared.clear()
+        self.needs_reset, self.change, self.has_prepared_start = False, None, False
 
 
 def has_tenants(connection: BaseDatabaseWrapper) -> bool:
@@ -238,38 +234,6 @@ def get_session(connection: BaseDatabaseWrapper) -> Session | None:
     """Return the session of an open connection, or None if the connection is closed or is not watched."""
     raw = connection.connection
     return _SESSIONS.get(raw) if isinstance(raw, psycopg.Connection) else None
-
-
-# A prepared statement keeps its plan, which must still work when the table has grown.
-_FREQUENT_STATEMENT_SETTINGS = (
-    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL enable_seqscan = off"
-)
-
-
-def execute_frequent_statement(name: str, statement: str, values: Sequence[object], using: str) -> PGresult:
-    """Commit a statement on a job's idle connection, in one round trip, and keep it prepared if that is safe.
-
-    `statement` has a `{}` for each value. Planning a statement on the job table takes longer than running it.
-    """
-    connection = connections[using]
-    connection.ensure_connection()
-    raw, session = connection.connection, get_session(connection)
-    literals = [str(value) if isinstance(value, int) else Literal(value).as_string(raw) for value in values]
-    if session is None or session.prepared is None:
-        sql = statement.format(*literals)
-    else:
-        sql = f"EXECUTE {name}({', '.join(literals)})"
-        if name not in session.prepared:
-            parameters = [f"${number}" for number in range(1, len(values) + 1)]
-            sql = f"PREPARE {name} AS {statement.format(*parameters)}; {sql}"
-            session.prepared.add(name)
-    with connection.wrap_database_errors:
-        try:
-            return execute_raw(raw, f"{_FREQUENT_STATEMENT_SETTINGS}; {sql}".encode())
-        except psycopg.Error:
-            if session is not None:
-                session.needs_reset = True  # The statement may or may not be prepared.
-            raise
 
 
 def reset_pooled_session(raw: RawConnection) -> None:

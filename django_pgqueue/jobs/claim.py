@@ -62,8 +62,8 @@ class ClaimSize:
             It also stops before a rate-limited job, because such jobs could accumulate and then start together,
             before a job that can expire, because a crash would let it start late, and before a job that needs
             isolation.
-        may_reserve: Whether a claim beyond `free_slots` may *reserve* new jobs that have a single attempt or can
-            expire, instead of stopping before them. It then leaves their attempt for `jobs.start` to count.
+        may_reserve: Whether a claim that goes beyond `free_slots` reserves the new jobs that have a single attempt
+            or can expire, instead of stopping before them. See `jobs.start`.
         prefetch_bytes: The maximum total size of the payloads of the jobs beyond `free_slots`, in bytes of JSON.
         max_isolated: The maximum number of jobs that need isolation, because they may be crashing their workers.
             By default, they are claimed like other jobs.
@@ -120,8 +120,7 @@ def claim(
             WITH candidate AS MATERIALIZED ({_candidates_sql[cache_key]}), cutoff AS ({_PREFETCH_CUTOFF})
             UPDATE django_pgqueue_job AS j
             SET state = 'running', generation = j.generation + 1,
-                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_CLAIM},
-                attempts = CASE WHEN {_IS_RESERVED} THEN 0 ELSE {NEXT_ATTEMPT} END
+                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_CLAIM}, {_RESERVE_OR_COUNT_ATTEMPT}
             WHERE {_IS_CANDIDATE_BEFORE_CUTOFF}
             RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
         """
@@ -131,8 +130,6 @@ def claim(
 # The results of _compile_candidates(). Compiling the query takes longer than running it.
 _candidates_sql: dict[tuple[str, ...], str] = {}
 
-# A reserved job is running with `attempts = 0`, so a crash or a release treats it like any job with attempts left.
-_IS_RESERVED = "(%(reserves)s AND attempts = 0 AND (max_attempts = 1 OR expires_at IS NOT NULL))"
 # The first candidate without a free slot that needs one, or whose payload exceeds the budget. The LIMIT keeps
 # PostgreSQL from reading the payloads of the remaining candidates, which may be large.
 _PREFETCH_CUTOFF = """
@@ -171,6 +168,8 @@ SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
                    THEN date_part('epoch', statement_timestamp() - GREATEST(j.run_after, j.enqueued_at)) END"""
 # 2147483646 is one less than PostgreSQL's largest integer, so adding 1 cannot overflow and fail the whole batch.
 NEXT_ATTEMPT = "LEAST(j.attempts, 2147483646) + 1"
+_IS_RESERVED = "(%(reserves)s AND attempts = 0 AND (max_attempts = 1 OR expires_at IS NOT NULL))"
+_RESERVE_OR_COUNT_ATTEMPT = f"attempts = CASE WHEN {_IS_RESERVED} THEN 0 ELSE {NEXT_ATTEMPT} END"
 # The assignments that record a claim's worker and time. Only the last MAX_WORKER_IDS workers are kept: entry i
 # belongs to generation `generation - cardinality(worker_ids) + i`.
 RECORD_CLAIM = f"""
@@ -239,8 +238,8 @@ def _compile_candidates(jobs: QuerySet[Job]) -> str:
         "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
     )
     return f"""
-        SELECT id, payload, (attempts >= max_attempts - 1 OR expires_at IS NOT NULL) AND NOT {_IS_RESERVED}
-                   OR has_rate_limit OR needs_isolation AS needs_slot,
+        SELECT id, payload, has_rate_limit OR needs_isolation
+                   OR ((attempts >= max_attempts - 1 OR expires_at IS NOT NULL) AND NOT {_IS_RESERVED}) AS needs_slot,
                needs_isolation, row_number() OVER () AS number
         FROM (
             SELECT job.*

@@ -46,7 +46,7 @@ class Lease(NamedTuple):
         expires_in: The seconds after the claim within which the job must start, or None.
         has_dependents: Whether other jobs wait for this job.
         needs_isolation: True if the job has lost two leases, otherwise None. A worker holds one such job at a time.
-        is_reserved: Whether the claim has left the attempt uncounted. The job must not run before `record_start()`.
+        is_reserved: Whether the claim has only reserved the job, and left its attempt for `jobs.start` to count.
         waited: The seconds between the job's due time and this claim, or None if unknown.
         worker: The ID of the claiming worker.
         duration: How long the lease lasts after each renewal.

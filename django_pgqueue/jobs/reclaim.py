@@ -51,18 +51,19 @@ _IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
           AND (%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
           AND NOT j.queue = ANY (%(excluded)s::text[])
 """
-# Also records the lost attempt as a failure. SKIP LOCKED skips jobs that their owner is renewing or finishing.
+# Also records the lost attempt as a failure, unless the job was only reserved. SKIP LOCKED skips jobs that their owner
+# is starting, renewing or finishing.
 RECLAIM = f"""
     WITH candidate AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at, CASE WHEN j.attempts = 0 THEN ' before the job started' END AS detail
+               j.task, j.last_attempted_at, j.attempts
         FROM django_pgqueue_job AS j WHERE {_HAS_EXPIRED_LEASE} AND {_IS_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
                                             message, traceback, will_retry, lease_expired_at)
         SELECT id, generation, last_attempted_at, 'lease_expired', task, worker, '',
-               concat('The lease expired', detail, '; the job was claimed again.'), '', true, lease_until FROM candidate
+               'The lease expired; the job was claimed again.', '', true, lease_until FROM candidate WHERE attempts > 0
     )
     UPDATE django_pgqueue_job AS j
     SET state = 'running', generation = j.generation + 1,

@@ -224,7 +224,8 @@ def record_rejections(rejections: Sequence[RejectedWrite], *, using: str, wait: 
         )
     REJECTION_COUNTER.add(Counter((str(item.action), str(item.verdict)) for item in rejections))
     for item in rejections:
-        if item.action != JobWriteKind.RENEW:  # The heartbeat reports lost leases itself.
+        # The heartbeat reports lost leases itself, and a rejected start has lost no work.
+        if item.action not in (JobWriteKind.RENEW, JobWriteKind.START):
             _report_rejection(item)
 
 

@@ -269,17 +269,19 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
 
 def log_job_ended_by_lease_expiry(terminated: JobEndedByQueue) -> None:
     """Log a job that failed or was cancelled because its last lease expired."""
-    log_args = (terminated.job_id, terminated.task, terminated.worker or "?", terminated.attempt)
+    log_args = (terminated.job_id, terminated.task, terminated.worker or "?")
     if terminated.state == State.CANCELLED:
         logger.warning(
-            "Job %s (%s): cancelled on request after the lease of worker %s expired during attempt %s",
+            "Job %s (%s): cancelled on request after the lease of worker %s expired %s",
             *log_args,
+            f"during attempt {terminated.attempt}" if terminated.attempt else "before the job started",
             extra=_build_log_fields("cancelled", terminated, terminated.seconds),
         )
         return
     logger.error(
         "Job %s (%s): failed permanently: the lease of worker %s expired during attempt %s, and no attempts remain",
         *log_args,
+        terminated.attempt,
         extra=_build_log_fields("failed", terminated, terminated.seconds, kind=FailureKind.LEASE_EXPIRED),
     )
 

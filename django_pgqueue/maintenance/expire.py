@@ -89,7 +89,7 @@ class JobExpirer:
 
 
 # Jobs whose lease has expired and that cannot run again. The index and locks are the same as for reclaiming in
-# `jobs.reclaim`.
+# `jobs.reclaim`. A cancelled job that was only reserved has lost no attempt, so it gets no failure.
 _FROM_EXHAUSTED = f"{FROM_EXPIRED_LEASES} AND {IS_EXHAUSTED}"
 FINALIZE_EXHAUSTED = f"""
     WITH exhausted AS MATERIALIZED (
@@ -106,7 +106,7 @@ FINALIZE_EXHAUSTED = f"""
                     WHEN NOT tried THEN '; the job has reached the maximum generation and cannot be claimed again.'
                     WHEN attempts = 1 THEN '. {AT_MOST_ONCE_ADVICE}'
                     ELSE '; this was the last of ' || attempts || ' attempts.' END, '', lease_until
-        FROM exhausted
+        FROM exhausted WHERE attempts > 0 OR NOT cancelled
     )
     UPDATE django_pgqueue_job AS j
     SET state = CASE WHEN exhausted.cancelled THEN 'cancelled' ELSE 'failed' END,

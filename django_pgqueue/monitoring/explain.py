@@ -65,7 +65,12 @@ MAX_LISTED_REASONS = 3
 MAX_SHOWN_BLOCKING_JOBS = 5
 _OUTCOME_ACTIONS = (JobWriteKind.COMPLETE, JobWriteKind.FAIL)
 # A worker can make these writes before the task's code has started.
-_ACTIONS_POSSIBLE_BEFORE_START = (JobWriteKind.RENEW, JobWriteKind.RELEASE, JobWriteKind.FAIL)
+_ACTIONS_POSSIBLE_BEFORE_START = (
+    JobWriteKind.START,
+    JobWriteKind.RENEW,
+    JobWriteKind.RELEASE,
+    JobWriteKind.FAIL,
+)
 _EVENTS_AFTER_START = (EventKind.SNOOZED, EventKind.CONFLICT)
 
 
@@ -508,7 +513,10 @@ def _has_task_code_started(records: JobHistoryRecords, attempt: AttemptRecord) -
     """
     event = get_attempt_end_event(records, attempt.generation)
     return (
-        attempt.outcome in (AttemptStatus.RUNNING, AttemptStatus.DONE)
+        attempt.outcome == AttemptStatus.DONE
+        or (
+            attempt.outcome == AttemptStatus.RUNNING and records.job.attempts > 0
+        )  # Not if it is only reserved.
         or (event is not None and event.kind in _EVENTS_AFTER_START)
         or any(rejection.action not in _ACTIONS_POSSIBLE_BEFORE_START for rejection in attempt.rejections)
     )

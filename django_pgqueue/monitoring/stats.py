@@ -170,10 +170,11 @@ class StatsCollector:
                     count.wait_histogram[bisect_left(DURATION_BOUNDS, seconds)] += 1
 
     def record_reclaims(self, leases: Sequence[Lease]) -> None:
-        """Count jobs that were reclaimed after their previous lease expired."""
+        """Count the reclaimed jobs that have lost an attempt, which excludes those that were only reserved."""
         with self._lock:
             for lease in leases:
-                self._get_or_create_task_counters(lease).reclaimed += 1
+                if lease.attempt > 1:
+                    self._get_or_create_task_counters(lease).reclaimed += 1
 
     def record_outcomes(self, results: Iterable[OutcomeSaveResult]) -> None:
         """Add finished attempts to the statistics, counting their outcomes and recording their run times.

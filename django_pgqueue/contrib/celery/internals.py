@@ -17,7 +17,7 @@ from billiard.einfo import ExceptionInfo
 from celery import _state
 from celery.app import trace, utils
 from celery.app.task import Context
-from celery.backends.base import DisabledBackend
+from celery.backends.base import BaseKeyValueStoreBackend, DisabledBackend
 from celery.fixups.django import DjangoWorkerFixup
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
 from celery.worker.request import Request
@@ -225,6 +225,15 @@ def get_result_backend_name(app: Any) -> object:
 def stores_results(result_backend: Any) -> bool:
     """Return whether a result backend is configured."""
     return not isinstance(result_backend, DisabledBackend)
+
+
+def is_key_value_backend(result_backend: Any) -> bool:
+    """Return whether this is one of Celery's own key-value backends, which never overwrite a success.
+
+    A subclass from another package may behave differently. That of django-celery-results can write to the database.
+    """
+    is_celerys = type(result_backend).__module__.startswith("celery.backends.")
+    return is_celerys and isinstance(result_backend, BaseKeyValueStoreBackend)
 
 
 def get_result_database(result_backend: Any) -> str | None:

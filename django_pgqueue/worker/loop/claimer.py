@@ -249,7 +249,8 @@ class JobClaimer:
         """Return whether the job may be claimed only when the worker can start it immediately.
 
         This applies to a job's last attempt, to rate-limited jobs, to jobs that need isolation or can expire, and to
-        jobs in a queue with a concurrency limit. The exception is a first attempt that a claim could reserve.
+        jobs in a queue with a concurrency limit. A job that a claim could reserve is exempt, even if this claim has not
+        reserved it, so that the worker can begin to prefetch such jobs.
         """
         is_reservable = self._may_reserve and lease.attempt == 1
         return (

@@ -103,7 +103,7 @@ def plan_claim(worker: ClaimSnapshot) -> ClaimPlan:
         return NO_CLAIM
 
     # A finished job occupies its slot until its outcome is saved. Otherwise a crash could fail both that job and
-    # the next one.
+    # the next one. Prefetched jobs, including reserved ones, do not wait for that.
     unoccupied = worker.slots - worker.held
     limit = min(worker.free_slots + worker.prefetch, unoccupied + worker.max_prefetch)
     if worker.remaining_tasks is not None:
@@ -141,14 +141,14 @@ class Prefetcher:
 
     def record_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Update the average job duration from the attempts that started. Pass each outcome only once."""
+        if any(outcome.lease.is_reserved and outcome.is_released_before_start for outcome in outcomes):
+            self.reset()  # The slots may be unable to commit starts, which only reserved jobs need.
+            return
         durations = [
             outcome.seconds + (START_SECONDS if outcome.lease.is_reserved else 0.0)
             for outcome in outcomes
             if outcome.has_started
         ]
-        if any(outcome.lease.is_reserved and outcome.is_released_before_start for outcome in outcomes):
-            self.reset()  # A slot may be unable to record starts. Without a prefetch, the claim counts the attempt.
-            return
         if not durations:
             return
         mean = sum(durations) / len(durations)
