@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from .. import invariants, sql_markers
 from ..context import ScenarioContext
 from ..processes import Process
 from ..scenario import Scenarios
 
 scenarios = Scenarios("kills")
+
+SINGLE_ATTEMPT_JOBS = 4000
+KILLS = 6
+SLOTS = 2
 
 
 @scenarios.add("kill-after-claim", "SIGKILL after a claim commits, before the worker receives the reply")
@@ -40,6 +46,68 @@ def in_transaction(lab: ScenarioContext) -> None:
     lab.open_gate("go")
     _reclaim_on_new_worker(lab)
     _check_effects(lab, [["transactional", 2]])
+    invariants.check(lab)
+
+
+@scenarios.add(
+    "kill-single-attempts", "Workers are killed and paused during thousands of jobs: none starts twice"
+)
+def single_attempts(lab: ScenarioContext) -> None:
+    lab.enqueue("filler", SINGLE_ATTEMPT_JOBS, max_attempts=1, seconds=0)
+    env = {"PGQUEUE_LAB_STARTS": "1"}
+
+    # A dead worker starts nothing, so only a delayed start can show that the start is fenced.
+    proxy = lab.proxy()
+    trap = proxy.set_trap(sql_markers.START, at="before")
+    stale = lab.worker("stale", via=proxy.target, env=env)
+    lab.until("the start of a reserved job is intercepted", trap.caught.is_set)
+    stale.freeze()
+    lab.record.event(f"SIGSTOP to {stale.name}")
+
+    lost_reservations = 0
+    for number in range(KILLS):
+        victim = lab.worker(
+            str(number), concurrency=SLOTS, pool=("threads", "processes")[number % 2], env=env
+        )
+        starts = lab.random.randrange(200, 400)
+        lab.wait_for_query(
+            f"{victim.name} has started {starts} jobs",
+            "SELECT count(*) >= %s FROM lab_starts WHERE worker = %s",
+            starts,
+            victim.id,
+        )
+        _kill(lab, victim)
+        lost_reservations += lab.observer.value(
+            "SELECT count(*) FROM django_pgqueue_job WHERE state = 'running' AND attempts = 0"
+            " AND worker_ids[cardinality(worker_ids)] = %s",
+            victim.id,
+        )
+    lab.worker("last", concurrency=SLOTS, env=env)
+    lab.wait_for_all_jobs(within=timedelta(minutes=2))
+
+    trap.forward()
+    stale.thaw()
+    lab.record.event(f"SIGCONT to {stale.name}, whose start now reaches the server")
+    # The worker waits for its slot before it exits.
+    lab.stop_workers()
+
+    lab.check("the killed workers had reserved jobs", lost_reservations > 0, lost_reservations)
+    lab.check_value("no job started twice", "SELECT count(*) - count(DISTINCT job_id) FROM lab_starts", 0)
+    lab.check_value(
+        "the delayed start was rejected",
+        "SELECT count(*) FROM django_pgqueue_rejection WHERE action = 'start'",
+        1,
+    )
+    lab.check_value(
+        "only the jobs that failed have a failure",
+        "SELECT count(*) FROM django_pgqueue_failure AS f JOIN django_pgqueue_job AS j ON j.id = f.job_id"
+        " WHERE j.state <> 'failed'",
+        0,
+    )
+    # A slot may also have moved on from a job whose row the loop had locked, and the loop saves those in a batch.
+    failed = lab.observer.value("SELECT count(*) FROM django_pgqueue_job WHERE state <> 'done'")
+    lab.check("each fault failed only a few jobs for each slot", failed <= 3 * SLOTS * (KILLS + 1), failed)
+    lab.record.note(f"{failed} jobs failed, and {lost_reservations} reserved jobs ran on another worker.")
     invariants.check(lab)
 
 

@@ -40,6 +40,13 @@ def mark(context: JobContext, text: str = "") -> int:
 
 
 @task(takes_context=True)
+def report_reservation(context: JobContext) -> bool:
+    """Record that the job ran, and return whether its claim had only reserved it."""
+    note("ran", job=context.job_id)
+    return context.claimed_job.lease.is_reserved
+
+
+@task(takes_context=True)
 def hold_memory(context: JobContext, megabytes: int, gate: str) -> int:
     """Keep memory resident until the gate opens."""
     data = b"x" * (megabytes * 2**20)

@@ -13,6 +13,7 @@ from django.core.management import call_command
 
 from django_pgqueue import operations
 from django_pgqueue.jobs.outcomes import AT_MOST_ONCE_ADVICE
+from django_pgqueue.worker.loop.planning import PREFETCH_SECONDS
 from tests.integration.processes import attempt_tasks, tasks
 from tests.support.harness import ProcessHarness, Worker
 
@@ -256,6 +257,8 @@ def test_finished_job_keeps_its_slot_while_its_row_is_locked(
     first, second = (harness.enqueue("hold", "end", max_attempts=max_attempts) for _ in range(2))
     start_worker(harness, pool, 1, *flags)
     harness.wait_note("started", first)
+    # After a shorter job, the worker would prefetch, and a prefetching slot does not wait for the lock.
+    harness.assert_remains_true(lambda: harness.brief(first)[0] == "running", 2 * PREFETCH_SECONDS, "it runs")
     with harness.connect() as session, session.transaction():
         session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [first])
         harness.open("end")

@@ -54,24 +54,6 @@ def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, 
 
 
 @pytest.mark.slow
-@both_pools
-def test_jobs_with_one_attempt_run_even_if_no_start_can_be_recorded(
-    harness: ProcessHarness, pool: str
-) -> None:
-    harness.sql(
-        f"ALTER TABLE {JOBS} ADD CONSTRAINT refuse CHECK (current_query() !~ 'EXECUTE pgqueue_start')"
-    )
-    try:
-        enqueue(harness, 100, "mark", max_attempts=1)
-        start_worker(harness, "--pool", pool)
-        harness.wait_all_done(100)
-    finally:
-        harness.sql(f"ALTER TABLE {JOBS} DROP CONSTRAINT refuse")
-    assert len(harness.notes("ran")) == 100
-    assert "its start could not be recorded" in harness.logs()
-
-
-@pytest.mark.slow
 @pytest.mark.nightly_variants
 @both_pools
 def test_unstarted_jobs_of_crashed_worker_are_reclaimed_promptly(harness: ProcessHarness, pool: str) -> None:

@@ -189,6 +189,43 @@ def test_creating_tenant_with_old_code_keeps_new_schedule_enabled(project: Proje
     assert project.sql("SELECT name, enabled FROM django_pgqueue_schedule") == [("leap day", True)]
 
 
+RESERVED_TENANT_TASK = """
+    from django.db import connection
+
+    @task(takes_context=True, max_attempts=1)
+    def visit_tenant(context):
+        schema = connection.schema_name
+        connection.set_schema("north")
+        connection.cursor().execute("SELECT 1")
+        return [schema, context.claimed_job.lease.is_reserved]
+"""
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize(("pool", "limits_set_calls"), [("threads", False), ("processes", True)])
+def test_reserved_jobs_start_in_the_shared_schema(
+    project: Project, pool: str, limits_set_calls: bool
+) -> None:
+    """Only django-tenants puts that schema on the search path."""
+    project.append("mysite/settings.py", TENANT_SETTINGS)
+    project.append(
+        "mysite/settings.py", f"PUBLIC_SCHEMA_NAME, TENANT_LIMIT_SET_CALLS = 'shared', {limits_set_calls}"
+    )
+    project.append("mysite/tasks.py", RESERVED_TENANT_TASK)
+    project.append("customers/__init__.py", "")
+    project.append("customers/models.py", TENANT_MODELS)
+    project.sql("SELECT 1; CREATE SCHEMA shared; CREATE SCHEMA north")
+    project.manage("makemigrations", "customers")
+    project.manage("migrate")
+    project.shell("from mysite.tasks import visit_tenant; visit_tenant.enqueue_many([()] * 100)")
+
+    output = project.manage("runworker", "--batch", "--concurrency=1", f"--pool={pool}")
+
+    assert "could not be saved" not in output
+    results = project.sql("SELECT DISTINCT state, result FROM shared.django_pgqueue_job ORDER BY result")
+    assert results == [("done", ["shared", False]), ("done", ["shared", True])]
+
+
 TENANT_TASKS = """
     from django.db import connection
     from psycopg import connect
