@@ -14,10 +14,11 @@ from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
 from .results import Results
 from .server import LATEST_RESULTS, server_url
-from .workloads import measure_workloads
+from .workloads import measure_mixed_jobs, measure_workloads
 
 BENCHMARKS = {
     "workloads": measure_workloads,
+    "mixed": measure_mixed_jobs,
     "comparison": measure_comparison,
     "pick-up": measure_pick_up,
     "celery": measure_celery,

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from statistics import median, quantiles
+from typing import NamedTuple
 
 from .bench import BenchmarkRun
 from .libraries import LIBRARIES, Tuning
@@ -13,11 +14,26 @@ from .project import Project
 from .server import run_redis
 from .throughput import wait_for
 
+
+class CeleryCase(NamedTuple):
+    """A Celery task, and the options of the `Project` that runs it."""
+
+    task_name: str
+    stores_results: bool = False
+    is_pooled: bool = False
+
+
 DEFAULTS = Tuning(workers=1, options="")
 WARM_UP_JOBS = 3
 # Both of Celery's workers use a pool of child processes by default.
 CELERY_POOL = Tuning(workers=1, options="--concurrency 2")
-CELERY_TASKS = {"acks_late=False": "insert_note", "acks_late=True": "insert_note_and_ack_late"}
+CELERY_CASES = {
+    "acks_late=False": CeleryCase("insert_note"),
+    "acks_late=True": CeleryCase("insert_note_and_ack_late"),
+    "acks_late=False/results": CeleryCase("insert_note", stores_results=True),
+    "acks_late=True/results": CeleryCase("insert_note_and_ack_late", stores_results=True),
+    "acks_late=False/pgbouncer": CeleryCase("insert_note", is_pooled=True),
+}
 CELERY_BACKLOG = 4_000
 PGQUEUER_DEFAULTS_BACKLOG = 6_000
 
@@ -47,12 +63,16 @@ def measure_celery(bench: BenchmarkRun) -> None:
     """Measure Celery's tasks on Redis and on this queue, with equal pools and persistent connections."""
     measure = partial(bench.measure_throughput, jobs=CELERY_BACKLOG, is_tuned=True)
     measurements = {
-        f"celery/{library}/{option}{suffix}": partial(
-            measure, library, CELERY_POOL, task_name, stores_results=stores_results
+        f"celery/{library}/{name}": partial(
+            measure,
+            library,
+            CELERY_POOL,
+            case.task_name,
+            stores_results=case.stores_results,
+            is_pooled=case.is_pooled,
         )
         for library in ("celery", "celery-pgqueue")
-        for option, task_name in CELERY_TASKS.items()
-        for suffix, stores_results in (("", False), ("/results", True))
+        for name, case in CELERY_CASES.items()
     }
     with run_redis():
         bench.sample_rounds(measurements)

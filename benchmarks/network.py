@@ -1,4 +1,4 @@
-"""Simulate a remote server with a proxy that delays each request.
+"""Put PgBouncer in front of a server, or simulate a remote server with a proxy that delays each request.
 
 The proxy needs no privileges, unlike `tc netem`. It runs on threads of the benchmark's own process, which is
 otherwise almost idle during a measurement.
@@ -6,6 +6,9 @@ otherwise almost idle during a measurement.
 
 from __future__ import annotations
 
+import os
+import pwd
+import shutil
 import socket
 import tempfile
 import threading
@@ -15,6 +18,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingUnixStreamServer
 from urllib.parse import parse_qsl, urlencode, urlsplit
+
+from testproject.lab.processes import Process
 
 from .server import connect
 
@@ -32,10 +37,43 @@ def delay_database(url: str, seconds: float) -> Iterator[str]:
         host, port = connection.info.host, connection.info.port
     name = f".s.PGSQL.{port}"
     with delay_server(f"{host}/{name}" if host.startswith("/") else (host, port), seconds, name) as path:
-        parts = urlsplit(url)
-        user, at, _ = parts.netloc.rpartition("@")
-        query = urlencode({**dict(parse_qsl(parts.query)), "host": path.parent, "port": port})
-        yield f"{parts.scheme}://{user}{at}{parts.path}?{query}"
+        yield _replace_socket(url, path.parent, port)
+
+
+@contextmanager
+def pool_database(url: str) -> Iterator[str]:
+    """Yield a URL for the same database, through PgBouncer in transaction mode."""
+    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin:/usr/local/sbin")
+    if program is None:
+        raise RuntimeError("This case needs pgbouncer. Install it and add it to PATH.")
+    with connect(url) as connection:
+        info = connection.info
+        host, port = info.host, info.port
+        server = f"host={host} port={port} user={info.user}"
+        server += f" password='{info.password}'" if info.password else ""
+    with tempfile.TemporaryDirectory() as name:
+        folder, user = Path(name), None
+        settings = folder / "pgbouncer.ini"
+        settings.write_text(
+            f"[databases]\n* = {server}\n"
+            f"[pgbouncer]\nunix_socket_dir = {folder}\nlisten_port = {port}\nauth_type = any\npool_mode = transaction\n"
+        )
+        if os.geteuid() == 0:  # PgBouncer cannot run as root, and must be able to open the server's socket.
+            owner = Path(host, f".s.PGSQL.{port}").stat().st_uid if host.startswith("/") else 0
+            user = pwd.getpwuid(owner).pw_name if owner else "nobody"
+            shutil.chown(folder, user)
+        with Process(
+            "PgBouncer", [program, settings], log=folder / "log", env=os.environ, user=user
+        ) as pooler:
+            pooler.wait_for((folder / f".s.PGSQL.{port}").exists, what="PgBouncer accepts connections")
+            yield _replace_socket(url, folder, port)
+
+
+def _replace_socket(url: str, folder: Path, port: int) -> str:
+    parts = urlsplit(url)
+    user, at, _ = parts.netloc.rpartition("@")
+    query = urlencode({**dict(parse_qsl(parts.query)), "host": folder, "port": port})
+    return f"{parts.scheme}://{user}{at}{parts.path}?{query}"
 
 
 @contextmanager

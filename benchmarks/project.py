@@ -18,7 +18,7 @@ import psutil
 from testproject.lab.processes import Process
 
 from .libraries import LIBRARIES
-from .network import REMOTE_DELAY_SECONDS, delay_database, delay_server
+from .network import REMOTE_DELAY_SECONDS, delay_database, delay_server, pool_database
 from .records import read_records
 from .server import REDIS_SOCKET, WORK, call_redis
 
@@ -68,6 +68,7 @@ class Project:
         url: The database's URL.
         is_tuned: Whether to use persistent database connections instead of Django's default.
         is_remote: Whether to add REMOTE_DELAY_SECONDS to each of the workers' round trips to PostgreSQL and Redis.
+        is_pooled: Whether the workers reach PostgreSQL through PgBouncer.
         stores_results: Whether Celery has a result backend in Redis.
     """
 
@@ -78,12 +79,14 @@ class Project:
         *,
         is_tuned: bool = False,
         is_remote: bool = False,
+        is_pooled: bool = False,
         stores_results: bool = False,
     ) -> None:
         self.library = library
         self.url = url
         self.is_tuned = is_tuned
         self.is_remote = is_remote
+        self.is_pooled = is_pooled
         self.stores_results = stores_results
         if stores_results and library == "celery-pgqueue":  # The current environment has no client for Redis.
             requirements = ("celery[redis]", "django-tasks")
@@ -140,6 +143,8 @@ class Project:
                 url = stack.enter_context(delay_database(self.url, REMOTE_DELAY_SECONDS))
                 redis_socket = stack.enter_context(delay_server(str(REDIS_SOCKET), REMOTE_DELAY_SECONDS))
                 environment |= {"PGQUEUE_DATABASE_URL": url, "BENCHMARK_REDIS_SOCKET": str(redis_socket)}
+            elif self.is_pooled:
+                environment["PGQUEUE_DATABASE_URL"] = stack.enter_context(pool_database(self.url))
             workers = []
             for number in range(count):
                 env = {**environment, "BENCHMARK_WORKER": str(number)}

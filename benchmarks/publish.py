@@ -12,10 +12,11 @@ from pathlib import Path
 from statistics import median, quantiles
 
 from .chart import render_chart
-from .comparison import CELERY_TASKS
+from .comparison import CELERY_CASES
 from .libraries import LIBRARIES, Tuning
 from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
+from .overhead import CASES as OVERHEAD_CASES
 from .project import ROOT
 from .rate_limits import CASES
 from .results import Results, format_number
@@ -40,7 +41,9 @@ WORKLOAD_TITLES = {
 OVERHEAD_ROWS = (
     ("In `complete()`", "complete", "In `atomic()`", "atomic"),
     ("In `complete()`", "complete", "Without a transaction", "insert"),
-    ("With `max_attempts=1`", "at most once", "With the default `max_attempts`", "insert"),
+    ("With `max_attempts=1`", "at most once", "With default options", "insert"),
+    ("With `max_attempts=1`", "at most once/4", "With default options", "insert/4"),
+    ("With `expires`", "expires/4", "With default options", "insert/4"),
 )
 
 
@@ -147,11 +150,11 @@ def render_remote(results: Results) -> str:
 
 def render_celery(results: Results) -> str:
     rows = []
-    for backend, suffix in (("None", ""), ("Redis", "/results")):
-        for option in CELERY_TASKS:
-            queue, redis = f"celery/celery-pgqueue/{option}{suffix}", f"celery/celery/{option}{suffix}"
-            samples = (results.samples[queue], results.samples[redis], results.ratios(queue, redis))
-            rows.append((backend, f"`{option}`", *map(format_range, samples)))
+    for name, case in CELERY_CASES.items():
+        queue, redis = f"celery/celery-pgqueue/{name}", f"celery/celery/{name}"
+        samples = (results.samples[queue], results.samples[redis], results.ratios(queue, redis))
+        task = f"`{name.partition('/')[0]}`{', through PgBouncer' if case.is_pooled else ''}"
+        rows.append(("Redis" if case.stores_results else "None", task, *map(format_range, samples)))
     return render_table(
         ("Result backend", "Celery task", "Jobs/s on this queue", "Jobs/s on Redis", "Ratio"), rows
     )
@@ -161,6 +164,7 @@ def render_overhead(results: Results) -> str:
     rows = [
         (
             title,
+            f"`{OVERHEAD_CASES[name][0].options}`",
             format_median(results, f"overhead/{name}"),
             baseline_title,
             format_median(results, f"overhead/{baseline}"),
@@ -168,7 +172,7 @@ def render_overhead(results: Results) -> str:
         )
         for title, name, baseline_title, baseline in OVERHEAD_ROWS
     ]
-    return render_table(("ORM job", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
+    return render_table(("ORM job", "Worker", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
 def render_readme(results: Results) -> str:

@@ -67,15 +67,10 @@ CASES = {
 
 
 def measure_workloads(bench: BenchmarkRun) -> None:
-    """Measure the bursts, and then the other workloads in rounds."""
+    """Measure the bursts, and then the busy neighbor and the async jobs in rounds."""
     neighbors = {
         f"workloads/neighbor/{name}": partial(measure_neighbor, bench, case)
         for name, case in CASES["neighbor"].items()
-    }
-    busy_shares = {
-        f"workloads/{workload}/{name}": partial(measure_busy_share, bench, jobs, case)
-        for workload, jobs in (("async", ASYNC_JOBS), ("mixed", MIXED_JOBS))
-        for name, case in CASES[workload].items()
     }
     # Two cases of one library would share a database and a Redis queue, so they cannot run at the same time.
     groups = {"libraries": ("pgqueue", "celery", "pgqueuer"), "variants": ("celery-no-prefetch",)}
@@ -85,7 +80,21 @@ def measure_workloads(bench: BenchmarkRun) -> None:
     with run_redis() as bench.results.facts["Redis"]:
         bench.run_rounds(bursts, 1)
         bench.sample_rounds(neighbors, "ms")
-        bench.sample_rounds(busy_shares, "%")
+        _sample_busy_shares(bench, "async", ASYNC_JOBS)
+
+
+def measure_mixed_jobs(bench: BenchmarkRun) -> None:
+    """Measure how busy jobs of different lengths keep the slots, with remote servers."""
+    with run_redis():
+        _sample_busy_shares(bench, "mixed", MIXED_JOBS)
+
+
+def _sample_busy_shares(bench: BenchmarkRun, workload: str, jobs: WaitingJobs) -> None:
+    measurements = {
+        f"workloads/{workload}/{name}": partial(measure_busy_share, bench, jobs, case)
+        for name, case in CASES[workload].items()
+    }
+    bench.sample_rounds(measurements, "%")
 
 
 def measure_bursts(bench: BenchmarkRun, names: Sequence[str]) -> None:

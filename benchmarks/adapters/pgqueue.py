@@ -1,5 +1,7 @@
 """The adapter for django_pgqueue, with the tasks that the other `django.tasks` backends do not run."""
 
+from datetime import timedelta
+
 from django.db import transaction
 
 from benchmarks import jobs, tasks
@@ -40,6 +42,11 @@ def insert_note_and_complete(context, text):
 
 @task(max_attempts=1)
 def insert_note_at_most_once(text):
+    jobs.insert_note(text)
+
+
+@task(expires=timedelta(days=1))
+def insert_note_before_expiry(text):
     jobs.insert_note(text)
 
 
