@@ -33,7 +33,8 @@ _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
 #: lost, or `None`).
 completion_rejected = Signal()
 
-#: Sent when a worker detects that it no longer owns a job. Arguments: `job_id`, `generation`, `worker`.
+#: Sent when a worker detects that it no longer owns a job, unless it had only reserved the job. Arguments: `job_id`,
+#: `generation`, `worker`.
 lease_lost = Signal()
 
 #: Sent when a job fails permanently. Arguments: `job_id`, `generation`, `task`, `queue`, `kind`.
