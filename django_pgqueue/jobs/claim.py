@@ -155,7 +155,8 @@ _TIMESTAMP_COLUMNS = ", ".join(
     " * 1000000)::bigint"
     for column in ("j.enqueued_at", "j.started_at")
 )
-# The fields of Lease, in order. worker_ids is returned only if the job was claimed before.
+# The fields of Lease, in order. worker_ids is returned only if the job was claimed before. A reserved job's lease is
+# for attempt 1, although its row has none yet.
 LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, GREATEST(j.attempts, 1), j.max_attempts, j.task, j.queue,
     j.priority, j.backend,
               j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},

@@ -14,7 +14,7 @@ class JobStats(models.Model):
     """Job counts and durations for one task, queue and minute, summed over all workers and kept for two days.
 
     Attributes:
-        reclaimed: The number of claims of jobs whose lease had expired. They are included in `claimed`.
+        reclaimed: The number of claims of jobs whose lease had expired during an attempt. They count in `claimed`.
         released: The number of jobs returned to the queue without using an attempt.
         rejected: The number of attempts whose outcome was discarded because the worker had lost the lease.
         wait_max: The longest wait time in seconds.

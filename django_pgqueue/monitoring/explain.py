@@ -512,11 +512,9 @@ def _has_task_code_started(records: JobHistoryRecords, attempt: AttemptRecord) -
     task.
     """
     event = get_attempt_end_event(records, attempt.generation)
+    is_reserved = attempt.outcome == AttemptStatus.RUNNING and records.job.attempts == 0
     return (
-        attempt.outcome == AttemptStatus.DONE
-        or (
-            attempt.outcome == AttemptStatus.RUNNING and records.job.attempts > 0
-        )  # Not if it is only reserved.
+        (attempt.outcome in (AttemptStatus.RUNNING, AttemptStatus.DONE) and not is_reserved)
         or (event is not None and event.kind in _EVENTS_AFTER_START)
         or any(rejection.action not in _ACTIONS_POSSIBLE_BEFORE_START for rejection in attempt.rejections)
     )

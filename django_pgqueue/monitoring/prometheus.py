@@ -272,7 +272,7 @@ def _build_task_metrics(groups: CountersByLabels) -> Iterator[Metric]:
     claimed = CounterMetricFamily("pgqueue_claimed", "Jobs that were claimed.", labels=("queue", "task"))
     reclaimed = CounterMetricFamily(
         "pgqueue_reclaimed",
-        "Jobs that were reclaimed after their lease expired.",
+        "Jobs that were reclaimed after their lease expired during an attempt.",
         labels=("queue", "task"),
     )
     attempts = CounterMetricFamily(
