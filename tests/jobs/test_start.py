@@ -229,6 +229,7 @@ def test_previous_job_keeps_its_progress_and_reports_its_result():
 
 def run_in_slot(*jobs: ClaimedJob) -> None:
     def run() -> None:
+        connection.close()  # The slot replaces the thread's connection.
         slot = executor.Slot(executor.JobExecutor(Options()), name="slot")
         for job in jobs:
             job.end(slot.run(job))
