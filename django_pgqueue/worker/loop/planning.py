@@ -32,7 +32,9 @@ class JobWithExpiredLease(NamedTuple):
 
     key: LeaseKey
     needs_isolation: bool  # The job has lost two leases, including the expired one.
-    is_last_attempt: bool  # Reclaiming the job starts its last attempt.
+    needs_slot: (
+        bool  # The job has one attempt left or is reserved, so it cannot spare the one that a reclaim counts.
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +116,7 @@ def plan_claim(worker: ClaimSnapshot) -> ClaimPlan:
         action = ClaimAction.RECLAIM
         if worker.expired_job.needs_isolation:
             limit = free_slots = min(free_slots, 1)
-        elif worker.expired_job.is_last_attempt:
+        elif worker.expired_job.needs_slot:
             limit = free_slots
     elif worker.is_prefetch_suspended and not free_slots:
         return NO_CLAIM

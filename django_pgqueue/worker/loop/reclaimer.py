@@ -182,21 +182,19 @@ class ExpiredLeaseReclaimer:
         # jobs and the foreign key index of the failures, and locks no rows.
         sql = f"""
             SELECT j.id, {IS_EXHAUSTED}, {NEEDS_ISOLATION} AS is_suspect,
-                   j.attempts >= j.max_attempts - 1 AS is_last_attempt
+                   j.attempts >= j.max_attempts - 1 OR j.attempts = 0 AS needs_slot
             FROM django_pgqueue_job AS j WHERE j.id = ANY (%s::bigint[])
-            ORDER BY j.priority DESC, is_suspect, is_last_attempt DESC, j.id
+            ORDER BY j.priority DESC, is_suspect, needs_slot DESC, j.id
         """
         keys_by_id = {key[0]: key for key in keys}
         using = self._settings.using
         with atomic_with_short_lock_timeout(using):
             rows = fetch_all(sql, [list(keys_by_id)], using)
-        for job_id, is_exhausted, needs_isolation, is_last_attempt in rows:
+        for job_id, is_exhausted, needs_isolation, needs_slot in rows:
             if is_exhausted:
                 self._exhausted_ids.append(job_id)
             else:
-                self._reclaimable.append(
-                    JobWithExpiredLease(keys_by_id[job_id], needs_isolation, is_last_attempt)
-                )
+                self._reclaimable.append(JobWithExpiredLease(keys_by_id[job_id], needs_isolation, needs_slot))
 
     def _iter_reclaimable_jobs(self) -> Iterator[JobWithExpiredLease]:
         # A job stays registered until its outcome is saved.
@@ -205,7 +203,7 @@ class ExpiredLeaseReclaimer:
 
     def _get_next_reclaim_batch(self) -> list[JobWithExpiredLease]:
         """Return `next_job` and the jobs after it that have the same restrictions, and can share its statement."""
-        get_restrictions = attrgetter("needs_isolation", "is_last_attempt")
+        get_restrictions = attrgetter("needs_isolation", "needs_slot")
         for _, batch in groupby(self._iter_reclaimable_jobs(), get_restrictions):
             return list(islice(batch, MAX_RECLAIM_CANDIDATES))
         return []

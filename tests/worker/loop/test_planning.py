@@ -16,7 +16,7 @@ from django_pgqueue.worker.loop.planning import (
 )
 
 CLAIM, DEFER, RECLAIM = ClaimAction.CLAIM, ClaimAction.DEFER, ClaimAction.RECLAIM
-EXPIRED = JobWithExpiredLease((1, 1, 0), needs_isolation=False, is_last_attempt=False)
+EXPIRED = JobWithExpiredLease((1, 1, 0), needs_isolation=False, needs_slot=False)
 
 
 def plan(**facts: Any) -> ClaimPlan:
@@ -69,7 +69,7 @@ def test_expired_jobs_come_before_ready_jobs_and_ignore_pauses() -> None:
     assert plan(expired_job=EXPIRED, **facts) == ClaimPlan(RECLAIM, 20, 0)
 
 
-@pytest.mark.parametrize(("restriction", "limit"), [("is_last_attempt", 4), ("needs_isolation", 1)])
+@pytest.mark.parametrize(("restriction", "limit"), [("needs_slot", 4), ("needs_isolation", 1)])
 def test_restricted_expired_job_waits_for_a_free_slot_and_holds_back_ready_jobs(
     restriction: str, limit: int
 ) -> None:

@@ -167,9 +167,14 @@ def test_expired_jobs_are_reclaimed_in_priority_order(clock) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_busy_worker_does_not_reclaim_job_with_one_attempt_left(clock) -> None:
-    new_jobs(3, max_attempts=2)
-    for lease in claim.claim(worker="gone", size=ClaimSize(limit=3)):
+@pytest.mark.parametrize(
+    "columns",
+    [{"max_attempts": 2}, {"max_attempts": 3, "expires_at": "2999-01-01T00:00Z"}],
+    ids=["one attempt left", "reserved"],
+)
+def test_busy_worker_does_not_reclaim_job_that_cannot_spare_an_attempt(clock, columns) -> None:
+    new_jobs(3, **columns)
+    for lease in claim.claim(worker="gone", size=ClaimSize(limit=3, free_slots=0, may_reserve=True)):
         expire(lease.job_id)
     reclaimer = make_reclaimer()
     for _ in range(3):
