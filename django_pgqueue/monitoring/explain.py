@@ -294,6 +294,10 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
     assert job.lease_until is not None  # The constraint pgqueue_job_lease guarantees this.
     if job.lease_until < job.clock:
         template = _("Held by {worker}, whose lease expired at {until}; no worker has reclaimed the job yet.")
+    elif job.attempts == 0:
+        template = _(
+            "Reserved by {worker}, which has not started it yet. The lease expires at {until} unless it is renewed."
+        )
     else:
         template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
     yield _build_history_message(template, worker=worker, until=job.lease_until)

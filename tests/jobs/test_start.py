@@ -49,6 +49,11 @@ def answer() -> int:
     return 42
 
 
+@task
+def fail() -> None:
+    raise ValueError
+
+
 def reserve(count: int = 1, **columns: object) -> list[Lease]:
     new_jobs(count, **{"task": answer.module_path, "max_attempts": 1, **columns})
     return claim(worker="A", size=ClaimSize(limit=count, free_slots=0, may_reserve=True))
@@ -248,6 +253,13 @@ def test_slot_leaves_only_its_last_job_unsaved():
     ]
 
 
+def test_slot_does_not_complete_a_job_that_has_failed():
+    failed, following = map(build_claimed_job, [*reserve(task=fail.module_path), *reserve()])
+    run_in_slot(failed, following)
+    save_outcome_batch([failed.outcome, following.outcome])
+    assert list(Job.objects.order_by("pk").values_list("state", flat=True)) == ["failed", "done"]
+
+
 @pytest.mark.parametrize("expires_during_start", [False, True])
 def test_job_that_expires_after_its_reservation_is_cancelled_unstarted(monkeypatch, expires_during_start):
     job = build_claimed_job(*reserve(max_attempts=3, expires_at=timezone.now() + timedelta(hours=1)))
@@ -320,6 +332,10 @@ def test_reservation_is_not_explained_as_a_run():
     save_outcome_batch([AttemptOutcome.snoozed(lease, timedelta(0))])
     Job.objects.update(state="ready")
     (lease,) = claim(worker="A", size=ClaimSize(free_slots=0, may_reserve=True))
-    assert get_history_summary(lease.job_id)[1].startswith("Claimed twice")
+    status, history = get_history_summary(lease.job_id)[:2]
+    assert status.startswith("Reserved by A, which has not started it yet.")
+    assert history.startswith("Claimed twice")
     start(lease)
-    assert get_history_summary(lease.job_id)[1].startswith("Ran twice")
+    status, history = get_history_summary(lease.job_id)[:2]
+    assert status.startswith("Running on A")
+    assert history.startswith("Ran twice")
