@@ -80,10 +80,17 @@ def pgbouncer(lab: ScenarioContext) -> None:
     )
     victim.kill()
     lab.record.event("SIGKILL to worker-A")
-    lab.worker("B", via=pooled, concurrency=4, listen=False)
+    survivor = lab.worker("B", via=pooled, concurrency=4, listen=False)
+    lab.wait_for_all_jobs(within=timedelta(minutes=1))
+    # The slots share the server's connections, so a statement that one of them prepared would fail their starts.
+    lab.enqueue("reservable", 200, max_attempts=1)
     lab.wait_for_all_jobs(within=timedelta(minutes=1))
     lab.stop_workers()
-    lab.check_value("every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 120)
+    lab.check_value("every job is done", "SELECT count(*) FROM django_pgqueue_job WHERE state = 'done'", 320)
+    lab.check_value(
+        "some jobs were reserved", "SELECT bool_or(result = 'true') FROM django_pgqueue_job", True
+    )
+    lab.check("no start failed", "its start could not be saved" not in survivor.output)
     invariants.check(lab)
 
 

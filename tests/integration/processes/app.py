@@ -7,6 +7,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `impatient`, `patient`: Treat a statement as stuck after 2 or 600 seconds instead of 20.
 - `block-SIGNAL`: Block a receiver of that signal until the gate `receivers` opens.
 - `finished`, `finished-late`: Record `task_finished` in a slow receiver.
+- `finished-promptly`: Record `task_finished` without a delay.
 - `no-children`: Fail to spawn child processes until the gate `children` opens.
 - `no-birth`: Hang child processes at startup.
 - `slow-announcer`: Delay every report of outcomes.
@@ -87,6 +88,8 @@ class ProcessesConfig(AppConfig):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(record_finished_slowly)
+        if "finished-promptly" in FAULTS:
+            task_finished.connect(record_finished)
         if "no-children" in FAULTS:
             fail_child_spawns()
         for thread in ("pgqueue-children", "pgqueue-job"):
@@ -169,9 +172,13 @@ def make_signal_recorder(name: str) -> Any:
 
 
 def record_finished_slowly(task_result: Any, **kwargs: Any) -> None:
+    time.sleep(2.5 if "finished-late" in FAULTS else 0.4)
+    record_finished(task_result)
+
+
+def record_finished(task_result: Any, **kwargs: Any) -> None:
     from .notes import note
 
-    time.sleep(2.5 if "finished-late" in FAULTS else 0.4)
     note("finished", job=int(task_result.id), status=str(task_result.status))
 
 

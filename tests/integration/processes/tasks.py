@@ -47,6 +47,35 @@ def report_reservation(context: JobContext) -> bool:
 
 
 @task(takes_context=True)
+async def areport_reservation(context: JobContext) -> bool:
+    return report_reservation.func(context)
+
+
+@task(takes_context=True)
+def discard_and_report_reservation(context: JobContext) -> bool:
+    connection.cursor().execute("DISCARD ALL")
+    return report_reservation.func(context)
+
+
+@task(takes_context=True)
+def close_and_report_reservation(context: JobContext) -> bool:
+    connection.close()
+    return report_reservation.func(context)
+
+
+@task(takes_context=True)
+def report_completion_by_start(context: JobContext) -> bool:
+    """Return whether the transaction that started this reserved job also completed another job."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT FROM django_pgqueue_job AS own JOIN django_pgqueue_job AS other ON other.xmin = own.xmin"
+            " WHERE own.id = %s AND other.state = 'done'",
+            [context.job_id],
+        )
+        return context.claimed_job.lease.is_reserved and cursor.rowcount > 0
+
+
+@task(takes_context=True)
 def hold_memory(context: JobContext, megabytes: int, gate: str) -> int:
     """Keep memory resident until the gate opens."""
     data = b"x" * (megabytes * 2**20)

@@ -145,22 +145,48 @@ def test_jobs_run_even_if_every_start_fails(harness: ProcessHarness, pool: str) 
     assert "its start could not be saved" in harness.logs()
 
 
+@both_pools
+def test_job_that_a_start_has_completed_is_reported_once(harness: ProcessHarness, pool: str) -> None:
+    harness.enqueue_many("report_completion_by_start", 200, max_attempts=1)
+    worker = harness.worker("--pool", pool, "--concurrency", "1", faults="finished-promptly")
+    harness.wait_all_done(200)
+    stop(worker)
+    assert harness.count(JOBS, "result = 'true'") > 0
+    assert sorted((note["job"], note["status"]) for note in harness.notes("finished")) == [
+        (job["id"], "SUCCESSFUL") for job in harness.sql(f"SELECT id FROM {JOBS} ORDER BY id")
+    ]
+    assert harness.sql("SELECT sum(done) AS done FROM django_pgqueue_jobstats") == [{"done": 200}]
+
+
 @pytest.mark.parametrize(
-    ("flags", "settings", "reserves"),
+    ("task", "flags", "settings", "reserves"),
     [
-        ([], {"options": {"pool": {"min_size": 1, "max_size": 1}}}, True),
-        ([], {"options": {"server_side_binding": True, "prepare_threshold": 0}}, True),
-        ([], {"database": {"AUTOCOMMIT": False}, "isolation": "SERIALIZABLE"}, True),
-        (["--concurrency", "8"], {"tasks": {"REUSE_CONNECTIONS": False}}, True),
-        (["--concurrency", "9"], {}, False),
-        (["--prefetch", "0"], {}, False),
+        ("report_reservation", [], {"options": {"pool": {"min_size": 1, "max_size": 1}}}, True),
+        ("report_reservation", [], {"options": {"server_side_binding": True, "prepare_threshold": 0}}, True),
+        ("report_reservation", [], {"database": {"AUTOCOMMIT": False}, "isolation": "SERIALIZABLE"}, True),
+        ("report_reservation", ["--concurrency", "8"], {"tasks": {"REUSE_CONNECTIONS": False}}, True),
+        ("report_reservation", ["--concurrency", "9"], {}, False),
+        ("report_reservation", ["--prefetch", "0"], {}, False),
+        ("areport_reservation", [], {}, True),
+        ("discard_and_report_reservation", [], {}, True),
+        ("close_and_report_reservation", [], {}, True),
     ],
-    ids=["Django's pool", "prepared", "no autocommit", "no reuse", "nine threads", "no prefetch"],
+    ids=[
+        "Django's pool",
+        "prepared",
+        "no autocommit",
+        "no reuse",
+        "nine threads",
+        "no prefetch",
+        "async",
+        "DISCARD ALL",
+        "closed",
+    ],
 )
-def test_each_job_runs_once_with_any_connection_settings(
-    harness: ProcessHarness, flags: list[str], settings: dict[str, Any], reserves: bool
+def test_each_job_runs_once_with_any_task_and_connection_settings(
+    harness: ProcessHarness, task: str, flags: list[str], settings: dict[str, Any], reserves: bool
 ) -> None:
-    harness.enqueue_many("report_reservation", 200, max_attempts=1)
+    harness.enqueue_many(task, 200, max_attempts=1)
     harness.worker(*flags, settings=settings)
     harness.wait_all_done(200)
     assert harness.count(JOBS, "generation = 1 AND attempts = 1") == len(harness.notes("ran")) == 200
