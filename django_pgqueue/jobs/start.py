@@ -21,7 +21,7 @@ from django.db import connections
 from psycopg.sql import Literal
 
 from ..db.connections import return_pooled_connection_afterwards
-from ..db.driver import execute_raw
+from ..db.driver import RawConnection, execute_raw
 from ..db.session_state import get_session
 from .lease import Lease
 from .outcomes import AttemptOutcome
@@ -87,22 +87,28 @@ def commit_start(lease: Lease, previous: AttemptOutcome | None, *, using: str) -
 def _execute_start(values: tuple[int | str | None, ...], using: str) -> CommittedStart | None:
     """Run START in its own transaction and in one round trip."""
     connection = connections[using]
-    # Opening a cursor connects, and lets a backend such as that of django-tenants set the search path.
-    with connection.cursor(), connection.wrap_database_errors:
-        raw, session = connection.connection, get_session(connection)
-        literals = [
-            str(value) if isinstance(value, int) else Literal(value).as_string(raw) for value in values
-        ]
-        if session is None or not session.can_prepare:
-            statement = START.format_map(dict(zip(START_PARAMS, literals, strict=True)))
-        else:
-            statement = f"EXECUTE pgqueue_start({', '.join(literals)})"
-            if not session.has_prepared_start:
-                statement, session.has_prepared_start = f"{_PREPARE_START}; {statement}", True
-        try:
+    connection.ensure_connection()
+    if not connection.settings_dict["ENGINE"].startswith("django."):
+        connection.cursor().close()  # A backend such as that of django-tenants sets the search path here.
+    raw, session = connection.connection, get_session(connection)
+    literals = [_quote(value, raw) for value in values]
+    if session is None or not session.can_prepare:
+        statement = START.format_map(dict(zip(START_PARAMS, literals, strict=True)))
+    else:
+        statement = f"EXECUTE pgqueue_start({', '.join(literals)})"
+        if not session.has_prepared_start:
+            statement, session.has_prepared_start = f"{_PREPARE_START}; {statement}", True
+    try:
+        with connection.wrap_database_errors:
             reply = execute_raw(raw, f"{START_SETTINGS}; {statement}".encode())
-        except BaseException:
-            if session is not None:
-                session.needs_reset = True  # The statement may or may not be prepared.
-            raise
+    except BaseException:
+        if session is not None:
+            session.needs_reset = True  # The statement may or may not be prepared.
+        raise
     return CommittedStart(has_revocations=reply.get_value(0, 0) == b"t") if reply.ntuples else None
+
+
+def _quote(value: int | str | None, raw: RawConnection) -> str:
+    if isinstance(value, str):
+        return Literal(value).as_string(raw)
+    return "NULL" if value is None else str(value)
