@@ -417,6 +417,7 @@ def _check_task_modules() -> Iterable[CheckMessage]:
     """Import each installed app's `tasks` module and TASK_MODULES, and report the modules that fail."""
     # Needs the Tasks framework, which may be missing.
     from .tasks.registry import describe_import_error, discover_tasks
+    from .tracebacks import format_exception_as_text
 
     errors = discover_tasks(log_errors=False)
     for module in get_task_modules():
@@ -436,7 +437,7 @@ def _check_task_modules() -> Iterable[CheckMessage]:
             hint = f"{remedy}, or silence this check if you do not use the module's tasks."
             yield Warning(text, hint=hint, id="django_pgqueue.W021")
         else:
-            hint = f'To see the traceback, run manage.py shell -c "import {module}".'
+            hint = f"Fix this error:\n{format_exception_as_text(error).traceback.rstrip()}"
             yield Error(text, hint=hint, id="django_pgqueue.E021")
 
 
@@ -541,7 +542,11 @@ def _check_database_server(using: str) -> Iterator[CheckMessage]:
             "%(where)s is behind a pooler, so workers cannot configure their connections, and the role %(role)s"
             " lacks settings that they rely on: %(settings)s."
         )
-        hint = "Run this SQL, then make the pooler reconnect (see docs/howto/pgbouncer.md): %(statements)s"
+        hint = (
+            "These settings affect every client of the role, so give the workers their own role if your site uses"
+            " this one. Run this SQL for the workers' role, then make the pooler reconnect (see"
+            " docs/howto/pgbouncer.md): %(statements)s"
+        )
         yield Warning(
             text % {"where": database_label, "role": server.role, "settings": ", ".join(missing)},
             hint=hint % {"statements": alter},

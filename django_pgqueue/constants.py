@@ -127,7 +127,7 @@ class EventKind(TextChoices):
     RELEASED = "released", _("released")
     SNOOZED = "snoozed", _("snoozed")
     CONFLICT = "conflict", _("conflict")
-    UNKNOWN_TASK = "unknown_task", _("unknown task")
+    UNKNOWN_TASK = "unknown_task", _("no matching task")
     RETRIED = "retried", _("retried")
     RUN_NOW = "run_now", _("run now")
     CANCEL_REQUESTED = "cancel_requested", _("cancellation requested")
@@ -202,7 +202,7 @@ KEEP_CANCELLED = OptionRange(14 * _DAY, _ZERO, 36500 * _DAY)
 RETRY_DELAY = OptionRange(None, _ZERO, 3650 * _DAY)
 RUN_AFTER = OptionRange(None, _ZERO, 36500 * _DAY)
 EXPIRES = OptionRange(None, _MIN_DURATION, 36500 * _DAY)
-UNKNOWN_TASK_GRACE = OptionRange(timedelta(hours=1), _ZERO, 3650 * _DAY)
+UNKNOWN_TASK_GRACE = OptionRange(timedelta(minutes=15), _ZERO, 3650 * _DAY)
 PRIORITY = OptionRange(0, -100, 100)  # The same range as in `django.tasks`.
 MAX_ATTEMPTS = OptionRange(5, 1, 1_000_000)
 MAX_ARGUMENT_BYTES = OptionRange(1024**2, 1024, 100 * 1024**2)  # A jsonb value is limited to 256 MiB.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import traceback
 from dataclasses import dataclass
@@ -15,6 +16,13 @@ UNRENDERABLE = "<could not be rendered>"
 MAX_MESSAGE_CHARS = 4_000
 MAX_TRACEBACK_CHARS = 40_000
 _STDLIB_PREFIX = os.path.dirname(traceback.__file__) + os.sep
+# The lines that start a traceback and a frame, except those of an exception group's members.
+_TRACEBACK_START = re.compile(
+    r"^(?:  \+ Exception Group )?Traceback \(most recent call last\):$", re.MULTILINE
+)
+_FRAME = re.compile(r'^(?:  \| )?  File "(.+)", line (\d+)', re.MULTILINE)
+# The worker that stored a traceback may have had another Python installation than this process.
+_LIBRARY_PATH = re.compile(r"(site|dist)-packages|/lib(64)?/python3|^<")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +104,18 @@ def _locate_exception(error: BaseException) -> str:
         else:
             in_project = f"{path}, line {line}"
     return in_project or in_library
+
+
+def find_task_line(text: str) -> tuple[str, str] | None:
+    """Return the file and line of the project's last frame in a stored traceback, as the worker's log does.
+
+    If the project is installed like a library, return the first frame, which is the task's.
+    """
+    frames = [
+        frame for frame in _FRAME.findall(_TRACEBACK_START.split(text)[-1]) if not _is_worker_file(frame[0])
+    ]
+    in_project = [frame for frame in frames if not _LIBRARY_PATH.search(frame[0])]
+    return next(iter(in_project[-1:] or frames), None)
 
 
 def _render_text_or_placeholder(render: Any, limit: int) -> str:

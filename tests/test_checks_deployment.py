@@ -90,6 +90,7 @@ def test_check_recommends_database_role_settings_behind_connection_pooler(
     monkeypatch.setattr(pgqueue_checks, "is_direct_connection", lambda using: False)
     (message,) = run_server_checks()
     assert get_warning_ids([message]) == ["W013"]
+    assert message.hint.startswith("These settings affect every client of the role")
     assert f"ALTER ROLE {ROLE} SET idle_in_transaction_session_timeout = '30s';" in message.hint
     assert "SET default_transaction_isolation = 'read committed';" in message.hint
     assert "client_connection_check_interval" not in message.hint

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         # Only in the change list, from `JobAdmin.annotate_changelist_queryset()`:
         payload_text: str | None
         last_error: dict[str, str] | None  # Absent unless the user can view failures.
+        postponement_error: str | None  # Absent unless the user can view events.
         rejected_completions: int  # Absent unless the user can view rejections.
         arguments_text: str  # Set by `JobChangeList.get_results()`.
 

@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from django.db import models
+from django.db.models import Case, Exists, OuterRef, Subquery, When
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import EventKind, State
+from .failure import Failure
+
+# Each of these events ends a series of postponements, because the job has started or an operator has retried it.
+POSTPONEMENT_END_EVENTS = (
+    EventKind.RELEASED,
+    EventKind.SNOOZED,
+    EventKind.CONFLICT,
+    EventKind.LEASE_REVOKED,
+    EventKind.RETRIED,
+)
 
 
 class Event(models.Model):
@@ -44,3 +55,21 @@ class Event(models.Model):
     def __str__(self) -> str:
         text = _("job %(job)s, generation %(generation)s: %(kind)s")
         return text % {"job": self.job_id, "generation": self.generation, "kind": self.get_kind_display()}
+
+
+def select_postponement(value: models.Expression | models.F) -> Subquery:
+    """Return an expression for a query on unfinished jobs that reads `value` from each job's UNKNOWN_TASK event.
+
+    Workers record only the first of a series of postponements. The expression is NULL if there is no such event, or
+    if the job has since run or been retried.
+    """
+    failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
+    events = Event.objects.filter(
+        # With an equality, the planner could scan the primary key instead of the index pgqueue_event_job.
+        job_id__gte=OuterRef("pk"),
+        job_id__lte=OuterRef("pk"),
+        kind__in=[EventKind.UNKNOWN_TASK, *POSTPONEMENT_END_EVENTS],
+        created_at__gte=OuterRef("enqueued_at"),  # Ignore the events of an earlier job with the same ID.
+    )
+    value_if_current = Case(When(~Exists(failed_since), kind=EventKind.UNKNOWN_TASK, then=value))
+    return Subquery(events.order_by("-job_id", "-id").values_list(value_if_current)[:1])

@@ -189,7 +189,7 @@ def explain_current_job_state(
         sentences = list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         sentences += _describe_queue_pauses(job, using)
-    return tuple(sentences)
+    return (*_describe_postponement(records), *sentences)
 
 
 def _describe_retry_refusal(job: HistoryJob, using: str) -> JobHistoryMessage | None:
@@ -212,7 +212,7 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobH
     job = records.job
     match job.state:
         case State.SCHEDULED | State.READY:
-            yield from _describe_waiting_job(records, using)
+            yield from _describe_waiting_job(job, using)
         case State.RUNNING:
             yield from _describe_running_job(records)
         case State.DONE if job.finished_at and job.last_attempted_at:
@@ -232,17 +232,17 @@ def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobH
             yield _describe_cancelled_job(records)
 
 
-def _describe_waiting_job(records: JobHistoryRecords, using: str) -> Iterator[JobHistoryMessage]:
-    job = records.job
-    last_event = next(
-        (event for event in reversed(records.events) if event.generation == job.generation), None
-    )
-    if last_event is not None and last_event.kind == EventKind.UNKNOWN_TASK:
-        yield _build_history_message(
-            _("No worker that claimed the job since {at} could find its task: {note}."),
-            at=last_event.created_at,
-            note=last_event.note_start,
-        )
+def _describe_postponement(records: JobHistoryRecords) -> Iterator[JobHistoryMessage]:
+    for event in records.events:
+        if event.pk == records.job.postponement_id:
+            yield _build_history_message(
+                _("{error}. The job has been postponed since {at}, because no worker had a matching task."),
+                error=event.note_start.rstrip("."),
+                at=event.created_at,
+            )
+
+
+def _describe_waiting_job(job: HistoryJob, using: str) -> Iterator[JobHistoryMessage]:
     if job.run_after > job.clock:
         yield _build_history_message(
             _("Scheduled for {at}, in {time}."),
@@ -484,7 +484,7 @@ def explain_why_job_was_requeued(
     Return an empty tuple if the job is not waiting or there is nothing to explain.
     """
     job = records.job
-    if job.state not in WAITING_STATES:
+    if job.state not in WAITING_STATES or (job.postponement_id and records.can_view_events):
         return ()
     if attempts:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
@@ -574,7 +574,7 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
         return _build_history_message(
             template, generation=generation, at=failure.created_at, why=get_failure_display_name(failure)
         )
-    if event is not None:
+    if event is not None and event.kind != EventKind.UNKNOWN_TASK:
         return _build_history_message(
             _get_attempt_end_message_template(event),
             generation=generation,
@@ -584,6 +584,9 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
         AttemptStatus.DONE: _("generation {generation} succeeded"),
         AttemptStatus.FAILED: _("generation {generation} failed"),
         AttemptStatus.CANCELLED: _("generation {generation} was cancelled"),
+        AttemptStatus.UNKNOWN_TASK: _(
+            "generation {generation} was postponed, because its worker had no matching task"
+        ),
     }
     if not records.can_view_failures:
         unknown = _("showing the outcome of generation {generation} requires permission to view failures")
@@ -607,9 +610,6 @@ def _get_attempt_end_message_template(event: HistoryEvent) -> str:
         EventKind.RELEASED: _("generation {generation} was released at {at} ({note})"),
         EventKind.SNOOZED: _("generation {generation} snoozed at {at} ({note})"),
         EventKind.CONFLICT: _("generation {generation} was rolled back in a conflict at {at}"),
-        EventKind.UNKNOWN_TASK: _(
-            "at {at}, the worker that claimed generation {generation} could not import the task"
-        ),
         EventKind.LEASE_REVOKED: _("{who} revoked the lease of generation {generation} at {at}"),
     }
     return templates.get(event.kind, _("generation {generation} did not start before the job expired"))

@@ -44,8 +44,10 @@ from ..constants import (
 )
 from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
+from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
 from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE
+from ..tracebacks import MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. Older rows are available in the admin's change lists.
 MAX_HISTORY_ROWS = 50
@@ -89,6 +91,7 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
         known_headers: dict[str, object]
         child_ids: list[int]
         retry_refusal: str | None
+        postponement_id: int | None
 
     class HistoryFailure(Failure):
         """A failure whose message and traceback were shortened by the query."""
@@ -169,7 +172,7 @@ class AttemptRecord:
 
     `waited_since` is when the job started waiting for this claim. `ended_at` is when the worker stopped
     owning the job. `rejections` are the database writes that the worker tried after that. Times that were not
-    recorded are None.
+    recorded are None. If the claim only repeated a postponement, `postponed_since` is the generation of the first.
     """
 
     generation: int
@@ -179,6 +182,7 @@ class AttemptRecord:
     claimed_at: datetime | None
     ended_at: datetime | None
     rejections: tuple[RejectedWriteRecord, ...] = ()
+    postponed_since: int | None = None
 
     @property
     def last_rejected_at(self) -> datetime | None:
@@ -299,6 +303,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         retry_refusal=Case(
             When(state__in=FINISHED_STATES, then=Left(RETRY_REFUSAL, MAX_HISTORY_MESSAGE_CHARS))
         ),
+        postponement_id=Case(When(state__in=WAITING_STATES, then=select_postponement(F("pk")))),
     ).first()
     return cast("HistoryJob | None", job)
 
@@ -310,7 +315,7 @@ def _fetch_failures(job_id: int, using: str) -> list[Any]:
     return list(
         rows.defer("message", "traceback").annotate(
             message_start=Left("message", MAX_HISTORY_MESSAGE_CHARS),
-            traceback_end=Right("traceback", MAX_HISTORY_TRACEBACK_CHARS),
+            traceback_end=Right("traceback", MAX_TRACEBACK_CHARS),
         )
     )
 
@@ -397,6 +402,19 @@ def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> Histor
     return None
 
 
+def _get_repeated_postponement(records: JobHistoryRecords, generation: int) -> HistoryEvent | None:
+    """Return the UNKNOWN_TASK event that also accounts for a later claim, because workers record only the first."""
+    kinds = (EventKind.UNKNOWN_TASK, *POSTPONEMENT_END_EVENTS)
+    events = [each for each in records.events if each.generation < generation and each.kind in kinds]
+    is_repeated = (
+        events
+        and events[-1].kind == EventKind.UNKNOWN_TASK
+        and not any(events[-1].generation < each.generation < generation for each in records.failures)
+        and _get_attempt_outcome(records, generation)[0] == AttemptStatus.UNKNOWN
+    )
+    return events[-1] if is_repeated else None
+
+
 def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> datetime | None:
     """Return when the job began waiting for a worker before a given claim, or None if unknown.
 
@@ -404,7 +422,8 @@ def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> date
     """
     since: datetime | None = records.job.enqueued_at
     if generation > 1:
-        since = _get_attempt_outcome(records, generation - 1)[1]
+        postponement = _get_repeated_postponement(records, generation - 1)
+        since = postponement.created_at if postponement else _get_attempt_outcome(records, generation - 1)[1]
         for event in get_events_for_claim(records, generation - 1):
             if event.kind in (EventKind.RETRIED, EventKind.REPLACED):
                 since = event.created_at
@@ -413,10 +432,12 @@ def get_job_wait_start_time(records: JobHistoryRecords, generation: int) -> date
 
 def _build_attempt(records: JobHistoryRecords, generation: int, worker: str | None) -> AttemptRecord:
     outcome, ended_at = _get_attempt_outcome(records, generation)
+    postponement = _get_repeated_postponement(records, generation)
     return AttemptRecord(
         generation=generation,
         worker=worker or "",
-        outcome=outcome,
+        outcome=AttemptStatus.UNKNOWN_TASK if postponement else outcome,
+        postponed_since=postponement.generation if postponement else None,
         waited_since=get_job_wait_start_time(records, generation),
         claimed_at=next(filter(None, _iter_candidate_claim_times(records, generation)), None),
         ended_at=ended_at,
@@ -542,8 +563,12 @@ def build_history_entries(
     sort_time = job.enqueued_at
     if (omitted := claims - len(attempts)) > 0:
         entries.append((sort_time, _Rank.OMITTED_ATTEMPTS, 0, _build_omitted_attempts_entry(omitted)))
+    last_postponed: dict[int, int] = {}  # By the generation of the first postponement.
     for attempt in attempts:
         generation = attempt.generation
+        if attempt.postponed_since is not None:
+            last_postponed[attempt.postponed_since] = generation
+            continue
         sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
         entries.append((sort_time, _Rank.CLAIM, generation, _build_claim_entry(attempt)))
     for failure in records.failures:
@@ -551,9 +576,8 @@ def build_history_entries(
             (failure.created_at, _Rank.FAILURE_OR_EVENT, failure.generation, build_failure_entry(failure))
         )
     for event in records.events:
-        entries.append(
-            (event.created_at, _Rank.FAILURE_OR_EVENT, event.generation, _build_event_entry(event))
-        )
+        entry = _build_event_entry(event, last_postponed.get(event.generation))
+        entries.append((event.created_at, _Rank.FAILURE_OR_EVENT, event.generation, entry))
     for write in records.rejections:
         entries.append((write.created_at, _Rank.REJECTED_WRITE, write.pk, _build_rejected_write_entry(write)))
     if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
@@ -602,11 +626,17 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
         category="failed",
         title=_("Generation %(generation)s failed: %(kind)s")
         % {"generation": failure.generation, "kind": label},
-        detail=text,
+        detail="\n".join(filter(None, (text, describe_error_location(failure.traceback_end)))),
         worker=failure.worker,
-        traceback=failure.traceback_end,
+        traceback=failure.traceback_end[-MAX_HISTORY_TRACEBACK_CHARS:],
         log=failure.log,
     )
+
+
+def describe_error_location(traceback: str) -> str:
+    """Return text that names the task's own file and line in a stored traceback, or an empty string."""
+    frame = find_task_line(traceback)
+    return _("Raised in %(path)s, line %(line)s") % {"path": frame[0], "line": frame[1]} if frame else ""
 
 
 def describe_rejected_write_lateness(verdict: str, late_by: timedelta) -> str:
@@ -643,13 +673,22 @@ def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
     )
 
 
-def _build_event_entry(event: HistoryEvent) -> HistoryEntry:
+def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> HistoryEntry:
     label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
+    title = _("%(what)s, generation %(generation)s") % {
+        "what": capfirst(label),
+        "generation": event.generation,
+    }
+    if last_postponed is not None and event.kind == EventKind.UNKNOWN_TASK:
+        title = _("Postponed %(count)s times, generations %(first)s to %(last)s") % {
+            "count": format_number(last_postponed - event.generation + 1),
+            "first": event.generation,
+            "last": last_postponed,
+        }
     return HistoryEntry(
         at=event.created_at,
         category="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
-        title=_("%(what)s, generation %(generation)s")
-        % {"what": capfirst(label), "generation": event.generation},
+        title=title,
         detail=event.note_start,
         worker=event.actor,
     )

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from ..compat import InvalidTask, Task
-from ..conf import are_schedules_enabled
+from ..conf import are_schedules_enabled, iter_schedule_settings
 from ..constants import ScheduleCatchUpPolicy, ScheduleOverlapPolicy
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import (
@@ -39,7 +39,7 @@ from ..models import Schedule
 from ..serialization import encode_headers, get_payload_arguments, load_json_lenient
 from ..tasks.arguments import check_task_arguments
 from ..tasks.backends import get_schedule_databases, is_queue_backend
-from ..tasks.registry import find_task
+from ..tasks.registry import find_task, get_discovered_module_names
 from ..tasks.schedules import (
     get_declared_schedules,
     get_most_recent_run_times,
@@ -360,15 +360,18 @@ class ScheduleSyncChecker:
                 if saved.get(declaration.name)
                 else "Schedule %s has not been saved to the database, so it will not run."
             )
-            message = (
-                f"{problem} Run `%s` with the current code. If that does not help,"
-                " add %r to TASK_MODULES first."
+            module = declaration.task.rpartition(".")[0]
+            is_found_by_migrate = module in get_discovered_module_names() or any(
+                name == declaration.name for _alias, name, _entry in iter_schedule_settings()
             )
+            message = f"{problem} Run `%s` with the current code.%s"
             logger.warning(
                 message,
                 declaration.name,
-                format_command("pgqueue schedules sync", self.using),
-                declaration.task.rpartition(".")[0],
+                format_command("migrate", self.using),
+                ""
+                if is_found_by_migrate
+                else f" If that does not help, add {module!r} to TASK_MODULES first.",
                 extra=log_extra("schedule_out_of_sync"),
             )
         return len(unsaved)

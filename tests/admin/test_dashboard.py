@@ -74,14 +74,14 @@ def test_page_shows_only_what_the_user_may_view(client, unserved_job, permission
     assert [text for text in hidden if text in page] == []
 
 
-def test_no_problems_message_mentions_that_user_cannot_view_all_data(
+def test_no_alerts_message_mentions_that_user_cannot_view_all_data(
     client, make_staff_client, superuser_client
 ):
-    assert "No problems detected</h2>" in superuser_client.get(DASHBOARD_URL).content.decode()
+    assert "No alerts</h2>" in superuser_client.get(DASHBOARD_URL).content.decode()
     Job.objects.create(task="app.tasks.waits", queue="reports")
-    assert "No problems detected" not in superuser_client.get(DASHBOARD_URL).content.decode()
+    assert "No alerts" not in superuser_client.get(DASHBOARD_URL).content.decode()
     assert (
-        "No problems detected in the data you have permission to view</h2>"
+        "No alerts in the data you have permission to view</h2>"
         in make_staff_client("view_worker").get(DASHBOARD_URL).content.decode()
     )
 
@@ -143,7 +143,7 @@ def test_dashboard_totals_include_all_queues(superuser_client):
 
 def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuser_client):
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
-    assert "No problems detected" in text
+    assert "No alerts" in text
     assert not re.findall("snapshot|None|Ran twice|Failed attempts|Oldest jobs", text)
 
 
@@ -170,4 +170,4 @@ def test_job_that_ran_twice_is_shown_when_there_is_no_problem(superuser_client):
         job_id=1, generation=1, current_generation=2, action="complete", verdict="superseded"
     )
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
-    assert "No problems detected" in text and "Job ran twice" in text
+    assert "No alerts" in text and "Job ran twice" in text

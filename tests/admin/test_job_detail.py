@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin.jobs import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
+from django_pgqueue.tracebacks import format_exception_as_text
 from tests.admin.helpers import get_data_queries, get_page_text
 
 BASE = "/admin/django_pgqueue/"
@@ -211,3 +212,33 @@ def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_
 def test_detail_page_shows_expiry_time(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(expires_at="2096-02-29T12:00Z")
     assert "2096-02-29 12:00:00 UTC" in superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
+
+
+def test_failure_callback_is_shown_by_name(superuser_client: Client, make_job: MakeJob) -> None:
+    callback = {"task": "shop.tasks.alert", "queue": "default", "payload": {"args": [""], "kwargs": {}}}
+    job = make_job(payload={"args": [1], "kwargs": {}, "on_failure": callback})
+    page = superuser_client.get(f"{JOBS}{job.pk}/change/")
+    assert page.context["json_sections"]["payload"].text == "1\n# on_failure: shop.tasks.alert"
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize("raises", ["OSError()", "ExceptionGroup('all', [error])"])
+@pytest.mark.parametrize(("folder", "line"), [("/srv", 5), ("/env/site-packages", 2)])
+def test_error_in_library_is_shown_with_the_tasks_own_line(
+    superuser_client: Client, make_job: MakeJob, folder: str, line: int, raises: str
+) -> None:
+    library = f"def get():\n try: 1 / 0\n except Exception as error: raise {raises}\n"
+    library += "".join(f"def get{n}(): get{n - 1 if n else ''}()\n" for n in range(200))
+    namespace: dict[str, Any] = {}
+    exec(compile(library, "/env/site-packages/requests/api.py", "exec"), namespace)
+    source = "def fetch():\n download()\n\ndef download():\n get199()"
+    exec(compile(source, f"{folder}/shop/tasks.py", "exec"), namespace)
+    with pytest.raises((OSError, ExceptionGroup)) as caught:
+        namespace["fetch"]()
+    text = format_exception_as_text(caught.value.with_traceback(caught.tb.tb_next))
+    job = make_job("failed", generation=1)
+    failure = Failure.objects.create(job=job, generation=1, kind="error", traceback=text.traceback)
+
+    expected = f"Raised in {folder}/shop/tasks.py, line {line}"
+    assert expected in superuser_client.get(f"{JOBS}{job.pk}/change/").context["last_failure"].detail
+    assert expected in get_page_text(superuser_client.get(f"{BASE}failure/{failure.pk}/change/"))

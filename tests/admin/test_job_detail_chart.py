@@ -85,9 +85,8 @@ def test_chart_names_the_event_that_ended_the_attempt(
 ) -> None:
     job = make_job("scheduled", generation=1, worker_ids=["A"])
     Event.objects.create(job_id=job.pk, generation=1, kind=kind, actor="A")
-    assert f"Generation 1: {kind.replace('_', ' ')}" in get_page_text(
-        superuser_client.get(f"{JOBS}{job.pk}/change/")
-    )
+    label = "no matching task" if kind == "unknown_task" else kind
+    assert f"Generation 1: {label}" in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
 
 
 @pytest.mark.parametrize("state", ["scheduled", "cancelled"])

@@ -166,7 +166,7 @@ def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client)
         [AttemptOutcome.postponed(claim_one("A"), timedelta(seconds=1), reason, EventKind.UNKNOWN_TASK)]
     )
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
-    assert "Unknown task, generation 1" in get_timeline_titles(page)
+    assert "No matching task, generation 1" in get_timeline_titles(page)
     assert "No module named" in page.content.decode()
 
 

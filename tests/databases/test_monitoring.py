@@ -54,7 +54,7 @@ def test_backlog_in_the_second_database_is_reported():
     assert run("health") == (2, "CRITICAL: [other] No worker is alive, and there are jobs in: default\n")
     assert run("health", "--database=default") == (0, f"OK: {idle}\n")
     first, second = run("status")[1].split("DATABASE  other\n")
-    assert "no problems" in first
+    assert "no alerts" in first
     assert "No worker is alive" in second
     assert "start a worker: manage.py runworker --database other " in " ".join(second.split())  # May wrap.
     databases = json.loads(run("status", "--json")[1])["databases"]

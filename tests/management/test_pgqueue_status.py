@@ -107,9 +107,9 @@ def test_status_report_fits_terminal_width(
 
 
 @pytest.mark.essential
-def test_empty_queue_reports_no_problems() -> None:
+def test_empty_queue_reports_no_alerts() -> None:
     text = run_status()
-    assert text.splitlines()[0].endswith("no problems")
+    assert text.splitlines()[0].endswith("no alerts")
     assert get_cells(text, "WORKERS") == ["none"]
 
 

@@ -70,10 +70,10 @@ def test_explanation_reports_unknown_task() -> None:
             )
         ]
     )
-    assert (
-        get_history_summary(job_id)[0]
-        == "No worker that claimed the job since T could find its task: No module named 'x'."
-    )
+    assert get_history_summary(job_id) == [
+        "No module named 'x'. The job has been postponed since T, because no worker had a matching task.",
+        "Scheduled for T, in N s.",
+    ]
 
 
 def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:

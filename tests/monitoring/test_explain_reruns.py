@@ -64,7 +64,7 @@ def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
         (EventKind.RELEASED, "generation 1 was released at T (why)"),
         (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
         (EventKind.CONFLICT, "generation 1 was rolled back in a conflict at T"),
-        (EventKind.UNKNOWN_TASK, "at T, the worker that claimed generation 1 could not import the task"),
+        (EventKind.UNKNOWN_TASK, "generation 1 was postponed, because its worker had no matching task"),
     ],
 )
 def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str) -> None:

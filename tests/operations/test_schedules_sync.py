@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
@@ -20,7 +21,7 @@ from django_pgqueue.operations.schedules import SyncResult, sync_schedules
 from django_pgqueue.policies.schedules import ScheduleSyncChecker
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
-from django_pgqueue.tasks.schedules import Cron, Every
+from django_pgqueue.tasks.schedules import Cron, Every, get_declared_schedules
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -248,6 +249,29 @@ def test_worker_warns_once_about_each_unsaved_schedule(
     assert "Schedule new has not been saved" in caplog.text
     with django_assert_num_queries(0):
         assert checker.run_once() == 0
+
+
+@pytest.mark.parametrize(
+    ("module", "options", "advice"),
+    [
+        ("testproject.shop.tasks", {}, ""),
+        ("company.jobs", {"TASK_MODULES": ["company.jobs"]}, ""),
+        ("company.jobs", {"SCHEDULES": {"new": {}}}, ""),
+        ("company.jobs", {}, " If that does not help, add 'company.jobs' to TASK_MODULES first."),
+    ],
+)
+def test_unsaved_schedule_warning_suggests_task_modules_only_if_migrate_may_miss_it(
+    module, options, advice, declare: Declare, settings, monkeypatch, caplog
+) -> None:
+    declare(nightly(name="new"))
+    declaration = replace(get_declared_schedules()["new"], task=f"{module}.send")
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    monkeypatch.setattr(
+        "django_pgqueue.policies.schedules.get_declared_schedules", lambda: {"new": declaration}
+    )
+    ScheduleSyncChecker(using="default").run_once()
+    (message,) = caplog.messages
+    assert message.endswith(f"Run `manage.py migrate` with the current code.{advice}")
 
 
 def test_schedule_of_uninstalled_app_is_disabled_without_importing_its_files(

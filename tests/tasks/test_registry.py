@@ -161,6 +161,20 @@ def test_system_check_reports_task_module_that_fails_to_import(
     assert "unchecked_jobs cannot be imported" in message.msg and text in message.msg
 
 
+def test_error_in_function_called_at_import_is_reported_with_traceback(
+    tmp_path, monkeypatch, settings, caplog
+) -> None:
+    (tmp_path / "unchecked_jobs.py").write_text("def load():\n    return typo\n\nload()\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(registry, "_IMPORT_RESULTS", {})
+    allow_task_modules(settings, "unchecked_jobs")
+    registry.discover_tasks()
+    (message,) = check_queue_configuration()
+    for text in (str(message), caplog.text):
+        assert 'unchecked_jobs.py", line 2, in load' in text
+    assert "manage.py shell" not in str(message) and "importlib" not in str(message)
+
+
 @pytest.mark.parametrize(("app", "check_id"), [("django.contrib.auth", "W021"), ("testproject.shop", "E021")])
 def test_missing_package_is_a_warning_only_in_third_party_app(app, check_id, monkeypatch) -> None:
     monkeypatch.setitem(registry._IMPORT_RESULTS, f"{app}.tasks", ModuleNotFoundError(name="celery"))

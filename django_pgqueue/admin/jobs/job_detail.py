@@ -213,12 +213,17 @@ def _format_payload(payload: Any) -> str:
             lines = [display.format_readable_json(value) for value in args]
             lines += [f"{name}={display.format_readable_json(value)}" for name, value in kwargs.items()]
             lines += [
-                f"# {name}: {format_value(value)}"
+                f"# {name}: {_format_option(name, value)}"
                 for name, value in options.items()
                 if not _is_internal_option(name, value)
             ]
             return "\n".join(lines)
     return display.format_readable_json(payload)
+
+
+def _format_option(name: object, value: Any) -> str:
+    is_callback = name == "on_failure" and isinstance(value, dict) and "task" in value
+    return str(value["task"]) if is_callback else format_value(value)
 
 
 def _is_internal_option(name: object, value: Any) -> bool:
@@ -407,7 +412,8 @@ class TimelineAxis:
 
 def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
     """Build a job's timeline chart, or return None if it has no attempts or no recorded times."""
-    attempts = history.attempts[-MAX_DRAWN_ATTEMPTS:]
+    distinct_attempts = [each for each in history.attempts if each.postponed_since is None]
+    attempts = distinct_attempts[-MAX_DRAWN_ATTEMPTS:]
     waits = [(each.waited_since, each.claimed_at) for each in attempts]
     waits = [*waits, (history.waiting_since, history.at)]
     waited = [(start, end) for start, end in waits if start and end and start <= end]
@@ -431,7 +437,7 @@ def build_timeline_chart(history: JobHistory) -> TimelineChart | None:
         start=format_timestamp(axis.start),
         end=format_timestamp(axis.end),
         is_to_scale=axis.is_to_scale,
-        omitted_attempts=max(history.claims - len(attempts), 0),
+        omitted_attempts=history.claims - len(history.attempts) + len(distinct_attempts) - len(attempts),
     )
 
 

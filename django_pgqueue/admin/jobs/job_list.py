@@ -28,6 +28,7 @@ from ...constants import (
 )
 from ...formatting import format_number
 from ...models import Failure, Job
+from ...models.event import select_postponement
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
 from .. import display, timeouts
@@ -320,6 +321,12 @@ def build_last_error_expression() -> Case:
     )
 
 
+def build_postponement_error_expression() -> Case:
+    """Return an expression for the error of a job that is waiting for a worker with a matching task, or NULL."""
+    error = select_postponement(Left("note", MAX_LINE_CHARS))
+    return Case(When(state__in=WAITING_STATES, generation__gt=0, then=error))
+
+
 @admin.display(description=gettext_lazy("task"))
 def task_summary(job: JobRow) -> str:
     """Show a summary of the job in one table cell: its task, arguments and last error.
@@ -333,7 +340,9 @@ def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     yield "task", display.task_name_and_module(job)
     if job.arguments_text:
         yield "arguments", _render_shortened_line(job.arguments_text)
-    if error := getattr(job, "last_error", None):
+    if note := getattr(job, "postponement_error", None):
+        yield "error", _render_shortened_line(note)
+    elif error := getattr(job, "last_error", None):
         yield "error", _render_shortened_line(_format_error(**error))
     if job.state == State.RUNNING:
         lease = format_html(_("lease: {}"), display.lease_time_left(job))

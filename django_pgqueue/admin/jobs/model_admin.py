@@ -173,7 +173,7 @@ class JobAdmin(ReadOnlyAdmin):
     def annotate_changelist_queryset(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Annotate each job with its arguments, last error and number of rejected completions.
 
-        Failures and rejections are read, through their indexes on the job ID, only if the user can view them.
+        Failures, events and rejections are read, through their indexes on the job ID, only if the user can view them.
         """
         queryset = queryset.annotate(
             payload_text=build_listed_payload_expression(
@@ -182,6 +182,8 @@ class JobAdmin(ReadOnlyAdmin):
         )
         if display.current_user_can_view("failure"):
             queryset = queryset.annotate(last_error=job_list.build_last_error_expression())
+        if display.current_user_can_view("event"):
+            queryset = queryset.annotate(postponement_error=job_list.build_postponement_error_expression())
         if display.current_user_can_view("rejection"):
             rejected = count_subquery(Rejection.objects.completions().for_job_in_outer_query())
             queryset = queryset.annotate(rejected_completions=rejected)

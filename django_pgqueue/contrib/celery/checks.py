@@ -65,10 +65,10 @@ def check_celery_settings(app_configs: object = None, **kwargs: Any) -> list[Che
         app = get_app()
         if app.conf.task_always_eager or (not backend_aliases() and not _uses_transport(app)):
             return []
-        databases = get_backend_databases(get_backend().conf)
+        get_backend_databases(get_backend().conf)  # Raises an error if no backend can store Celery's jobs.
     except ImproperlyConfigured as error:
         return [Error(str(error), id="django_pgqueue.E030")]
-    return [*_check_transport(app), *_check_results(app, databases), *_check_ignored_features(app)]
+    return [*_check_transport(app), *_check_results(app), *_check_ignored_features(app)]
 
 
 def _uses_transport(app: Any) -> bool:
@@ -125,30 +125,13 @@ def _check_transport(app: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _check_results(app: Any, databases: Any) -> Iterator[CheckMessage]:
-    name = internals.get_result_backend_name(app)
-    if name is None:
-        return
-    if str(name).startswith("rpc"):
+def _check_results(app: Any) -> Iterator[CheckMessage]:
+    if str(internals.get_result_backend_name(app)).startswith("rpc"):
         yield Error(
             "Celery's rpc:// result backend needs a message broker.",
             hint='Install django-celery-results, and set result_backend to "django-db".',
             id="django_pgqueue.E032",
         )
-    elif not _is_database_backend(name) or [internals.get_result_database(app.backend)] != list(databases):
-        yield Warning(
-            "Celery's result backend is not fenced. It stores a result just before the job commits, so a crash can"
-            " leave a result or a chord's counter that includes an incomplete attempt.",
-            hint='Use django-celery-results in the queue\'s database, with result_backend = "django-db", or remove the'
-            ' setting if nothing reads results. To accept the risk, add "django_pgqueue.W034" to'
-            " SILENCED_SYSTEM_CHECKS.",
-            id="django_pgqueue.W034",
-        )
-
-
-def _is_database_backend(name: object) -> bool:
-    """Decide by name, because creating another backend may need a server or a missing library."""
-    return str(name).startswith("django-db") or "DatabaseBackend" in str(name)
 
 
 def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
@@ -176,7 +159,9 @@ def _check_ignored_features(app: Any) -> Iterator[CheckMessage]:
             "For a liveness probe, use `runworker --health-file` or --health-port."
         )
     if signals.worker_before_create_process.has_listeners():
-        features["The worker_before_create_process signal"] = "Use worker_process_init."
+        features["The worker_before_create_process signal"] = (
+            "Use worker_init, which is sent before the fork."
+        )
     for queue in conf.task_queues or ():
         if getattr(getattr(queue, "exchange", None), "type", None) == "fanout":
             features[f"The broadcast queue {queue.alias or queue.name!r}"] = (

@@ -60,7 +60,7 @@ class Command(BasePgQueueCommand):
     help = "Prints the queue's most severe problem in one line, and sets the exit status for monitoring."
     examples = ("--critical-only", "--queue-name emails --behind-after 300")
     exit_codes = {
-        0: "OK: no problems were found.",
+        0: "OK: no check has reached its alert threshold.",
         1: "WARNING: for example, a queue is behind.",
         2: "CRITICAL: jobs are not being processed.",
         3: "UNKNOWN: a database error, a timeout, or invalid arguments or settings.",

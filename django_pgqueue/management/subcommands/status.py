@@ -158,7 +158,7 @@ def _build_problem_section(overview: Overview) -> StatusReportSection:
         for problem in overview.problems
     ]
     count = format_count(len(rows), "problem")
-    heading = _format_heading(format_datetime(overview.at), count if rows else "no problems")
+    heading = _format_heading(format_datetime(overview.at), count if rows else "no alerts")
     for queue in overview.queues:
         if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"

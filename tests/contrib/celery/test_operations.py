@@ -184,5 +184,12 @@ def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(sit
 
     assert "Beautiful is better than ugly" not in site.workers[0].output
     site.wait_until(lambda: site.jobs(key)[0].state == "scheduled", "the job is postponed")
+    site.run("from io import StringIO")
+    site.run("from django.core.management import call_command")
+    explain = "call_command('pgqueue', 'jobs', 'explain', key, stdout=(out := StringIO())); out.getvalue()"
+    site.wait_until(
+        lambda: site.run(explain, key=key).splitlines()[1].startswith("ImportError: Celery has no task"),
+        "the explanation starts with the error",
+    )
     site.run("operations.cancel(id).changed", id=site.jobs(key)[0].id)
     assert site.wait_for_result(key)[0] == "REVOKED"

@@ -2,7 +2,10 @@
 
 import re
 
+import django
 import pytest
+
+from django_pgqueue.compat import TASKS_PACKAGE
 
 from .project import Project
 
@@ -114,3 +117,65 @@ def test_output_is_unchanged_if_the_project_handles_the_queues_logger(project: P
         "library from plain",
     ]
     assert [len(log) for log in stored] == [2, 2, 2]
+
+
+REPORTING = """
+    from django.core.mail.backends.base import BaseEmailBackend
+
+    from django_pgqueue.compat import task_finished
+
+
+    class Outbox(BaseEmailBackend):
+        def send_messages(self, messages):
+            print("A report was mailed.")
+
+
+    task_finished.connect(lambda **kwargs: None, weak=False)  # Django 5.2 logs only if there is a receiver.
+"""
+MAIL_SETTINGS = """
+    import django
+
+    ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
+    if "MAILERS" in globals():
+        MAILERS = {"default": {"BACKEND": "mysite.tasks.Outbox"}}
+    else:
+        EMAIL_BACKEND = "mysite.tasks.Outbox"
+"""
+OWN_HANDLER = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"own": {"class": "logging.StreamHandler"}},
+}
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize(
+    ("debug", "own_logger"), [(True, None), (False, None), (True, "shop"), (True, TASKS_PACKAGE)]
+)
+def test_job_is_logged_once_unless_the_project_asks_for_djangos_records(
+    project: Project, pool: str, debug: bool, own_logger: str | None
+) -> None:
+    project.append("mysite/tasks.py", REPORTING)
+    project.append("mysite/settings.py", f"{MAIL_SETTINGS}    DEBUG = {debug}\n")
+    if own_logger:
+        loggers = {own_logger: {"handlers": ["own"], "level": "INFO"}}
+        project.append("mysite/settings.py", f"LOGGING = {OWN_HANDLER | {'loggers': loggers}}")
+    project.append("mysite/tasks.py", "@task(max_attempts=1)\ndef fail_once():\n    raise LookupError\n")
+    project.shell(
+        """
+        from django.core.management import call_command
+        from mysite import tasks
+
+        call_command("migrate", "django_pgqueue")
+        tasks.succeed.enqueue()
+        tasks.fail_once.enqueue()
+        """
+    )
+
+    output = project.manage("runworker", "--batch", f"--pool={pool}", "--concurrency=1")
+
+    is_requested = own_logger == TASKS_PACKAGE
+    assert output.count("Task id=") == 4 * is_requested, output
+    assert output.count("Traceback (most recent call last)") == 1 + is_requested, output
+    assert output.count("(mysite.tasks.succeed): done") == debug
+    assert output.count("A report was mailed.") == (django.VERSION >= (6, 0) and not debug)

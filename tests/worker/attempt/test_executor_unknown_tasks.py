@@ -159,6 +159,20 @@ def test_job_with_mismatched_arguments_fails_only_after_a_grace_period(old_task,
 # Grace period
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_job_fails_after_15_minutes_with_advice(pool: str) -> None:
+    jobs = [Job.objects.create(task=path) for path in (MISSING, negate.module_path)]
+    for minutes in (14, 1):
+        run_worker("--pool", pool, "--concurrency", "1")
+        assert not Failure.objects.exists()
+        advance_time(timedelta(minutes=minutes))
+    run_worker("--pool", pool, "--concurrency", "1")
+    for job in jobs:
+        advice = job.failures.get().message.splitlines()[1]
+        assert "UNKNOWN_TASK_GRACE" in advice and f"manage.py pgqueue jobs retry {job.pk}" in advice
+
+
 def test_job_with_unknown_task_fails_only_after_a_grace_period() -> None:
     job_id = new_job()
     assert try_postpone(claim_one())

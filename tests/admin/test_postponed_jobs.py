@@ -1,0 +1,109 @@
+"""Tests for what operators see while a job is postponed because no worker has a matching task."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+from django.test import Client
+
+from django_pgqueue import operations
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring.history import MAX_HISTORY_ROWS
+from django_pgqueue.worker.attempt.loader import NoMatchingTask, postpone_job_without_matching_task
+from testproject import consumer
+from tests.admin.helpers import get_page_text, get_row_cells
+from tests.support.history import get_history_summary, load_job_history
+from tests.support.tools import claim_one, new_job, save_outcome_batch
+
+JOBS = "/admin/django_pgqueue/job/"
+ERROR = "TypeError: the plan is missing"
+
+
+def make_ready() -> None:
+    Job.objects.update(state="ready", run_after="2000-01-01T00:00Z")
+
+
+def postpone(times: int) -> None:
+    for _ in range(times):
+        make_ready()
+        error = NoMatchingTask(TypeError(), ERROR)
+        outcome = postpone_job_without_matching_task(
+            error, claim_one(), grace=timedelta(hours=1), using="default"
+        )
+        save_outcome_batch([outcome])
+
+
+def get_listed_summary(client: Client) -> str:
+    return get_row_cells(client.get(JOBS), Job.objects.get())["task_summary"]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("times", "state"), [(1, "scheduled"), (2, "ready"), (3, "blocked"), (MAX_HISTORY_ROWS + 2, "scheduled")]
+)
+def test_error_is_shown_first_while_job_is_postponed(superuser_client: Client, times, state) -> None:
+    job_id = new_job()
+    postpone(times)
+    Job.objects.update(state=state, limit_key="k" if state == "blocked" else None)
+
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+    call_command("pgqueue", "jobs", "explain", str(job_id), stdout=(output := StringIO()))
+
+    assert str(page.context["state_summary"][0]).startswith(ERROR)
+    assert output.getvalue().splitlines()[1].startswith(ERROR)
+    assert "not recorded" not in output.getvalue() and "no recorded outcome" not in output.getvalue()
+    assert ERROR in get_listed_summary(superuser_client)
+
+
+def test_repeated_postponements_are_one_timeline_entry(superuser_client: Client) -> None:
+    job_id = new_job()
+    postpone(13)
+    make_ready()
+    consumer.complete(claim_one())
+
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+
+    assert [entry.title for entry in page.context["timeline"]] == [
+        "Enqueued",
+        "Claimed as generation 1",
+        "Postponed 13 times, generations 1 to 13",
+        "Claimed as generation 14",
+        "Finished as done",
+    ]
+    chart = page.context["chart"]
+    assert (len(chart.lanes), chart.omitted_attempts) == (3, 0)
+    assert "13 × no matching task" in get_page_text(page)
+    assert "not recorded" not in get_page_text(page)
+
+
+@pytest.mark.parametrize("how", ["failed", "snoozed", "retried"])
+def test_error_is_no_longer_shown_after_postponement_has_ended(superuser_client: Client, how: str) -> None:
+    job_id = new_job(max_attempts=5)
+    postpone(2)
+    make_ready()
+    if how == "failed":
+        consumer.fail(claim_one(), ValueError("it ran"), delay=timedelta(0))
+    elif how == "snoozed":
+        consumer.release(claim_one(), delay=timedelta(0))
+    else:
+        operations.cancel(job_id)
+        operations.retry(job_id)
+    assert ERROR not in get_listed_summary(superuser_client)
+    assert ERROR not in get_history_summary(job_id, failures=False)[0]
+
+    postpone(2)
+
+    assert ERROR in get_listed_summary(superuser_client)
+    assert "it ran" not in get_listed_summary(superuser_client)
+    assert load_job_history(job_id).entries[-1].title.startswith("Postponed 2 times")
+
+
+def test_error_needs_permission_to_view_events(make_staff_client: Callable[..., Client]) -> None:
+    job_id = new_job()
+    postpone(2)
+    client = make_staff_client("view_job", "view_failure")
+    assert ERROR not in get_listed_summary(client)
+    assert ERROR not in get_page_text(client.get(f"{JOBS}{job_id}/change/"))
+    assert ERROR in get_listed_summary(make_staff_client("view_job", "view_event"))
