@@ -6,6 +6,7 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from django.db import connection
 from django.test import Client
 
 from django_pgqueue import operations
@@ -13,7 +14,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring.history import MAX_HISTORY_ROWS
 from django_pgqueue.worker.attempt.loader import NoMatchingTask, postpone_job_without_matching_task
 from testproject import consumer
-from tests.admin.helpers import get_page_text, get_row_cells
+from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
+from tests.admin.test_speed import count_buffers
 from tests.support.history import get_history_summary, load_job_history
 from tests.support.tools import claim_one, new_job, save_outcome_batch
 
@@ -107,3 +109,16 @@ def test_error_needs_permission_to_view_events(make_staff_client: Callable[..., 
     assert ERROR not in get_listed_summary(client)
     assert ERROR not in get_page_text(client.get(f"{JOBS}{job_id}/change/"))
     assert ERROR in get_listed_summary(make_staff_client("view_job", "view_event"))
+
+
+def test_list_does_not_scan_the_events_of_another_job(superuser_client: Client, make_job) -> None:
+    jobs = [make_job("scheduled", generation=1) for _ in range(20)]
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO django_pgqueue_event (job_id, generation, kind, actor, note)"
+            " SELECT %s, n, 'snoozed', '', '' FROM generate_series(1, 20000) AS n",
+            [jobs[0].pk],
+        )
+        cursor.execute("ANALYZE django_pgqueue_event")
+    queries = [sql for sql in capture_queries(superuser_client, JOBS) if "django_pgqueue_event" in sql]
+    assert 0 < count_buffers(queries) < 1000
