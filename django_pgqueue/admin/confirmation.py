@@ -25,7 +25,7 @@ from ..db.routing import get_queue_database
 from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
-from ..operations import queue_has_worker, transitions
+from ..operations import queue_has_worker
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
@@ -42,22 +42,6 @@ CONFIRMED_ROWS_FIELD = "confirmed_rows"  # The primary keys, for models other th
 MAX_COUNT_ROWS = 10
 MAX_SAMPLE_JOBS = 5
 MAX_SAMPLE_CHARS = 200
-
-
-class RescheduleForm(forms.Form):
-    """The form for the reschedule action. The time is interpreted in the request's time zone."""
-
-    run_after = forms.DateTimeField(
-        label=gettext_lazy("Run after"), widget=forms.DateTimeInput(attrs={"type": "datetime-local"})
-    )
-
-    def build_job_operation(self) -> JobOperation:
-        """Return the operation that reschedules jobs to the submitted time."""
-        return transitions.build_reschedule_operation(self.cleaned_data["run_after"])
-
-    def get_warning_message(self) -> str:
-        """Return an empty string, because rescheduling never needs a warning."""
-        return ""
 
 
 class MoveJobsForm(forms.Form):
@@ -101,13 +85,6 @@ class MoveJobsForm(forms.Form):
         return _("No worker is serving queue %(queue)s. The jobs will wait until a worker is available.") % {
             "queue": queue
         }
-
-
-# The forms of the actions that take parameters, by action name.
-ACTION_FORMS: dict[str, type[RescheduleForm | MoveJobsForm]] = {
-    "reschedule": RescheduleForm,
-    "move": MoveJobsForm,
-}
 
 
 def is_action_confirmed(request: HttpRequest) -> bool:

@@ -482,7 +482,7 @@ class RevokeLeaseOperation(JobOperation):
         if job.state == State.RUNNING and job.is_claimed_again:
             return build_job_unchanged_result(_CLAIMED_AGAIN, job.state)
         if job.state == State.RUNNING and is_last_attempt:
-            message = gettext_noop("the job is in its last attempt; cancel it instead")
+            message = "the job is in its last attempt; cancel it instead"
             return build_job_unchanged_result(message, job.state)
         return super().explain_refusal(job)
 

@@ -115,9 +115,9 @@ def test_detail_page_offers_only_actions_valid_for_state(
         for state, job in jobs_by_state.items()
     }
     assert offered == {
-        "scheduled": {"run_now", "reschedule", "move", "cancel"},
-        "ready": {"reschedule", "move", "cancel"},
-        "running": {"revoke_lease", "cancel"},
+        "scheduled": {"run_now", "move", "cancel"},
+        "ready": {"move", "cancel"},
+        "running": {"cancel"},
         "done": {"retry"},
         "failed": {"retry"},
         "cancelled": {"retry"},
@@ -258,27 +258,15 @@ def test_actions_work_with_atomic_requests(
 
 
 @pytest.mark.essential
-def test_reschedule_prompts_for_time_and_applies_it(
-    superuser_client: Client, make_job: MakeJob, run_action: RunAction
-) -> None:
-    jobs = [make_job("ready"), make_job("scheduled"), make_job("running")]
-    data = {"action": "reschedule_jobs", "_selected_action": [job.pk for job in jobs]}
-    page = superuser_client.post(JOBS, data).content.decode()
-    assert "When should 2 jobs run?" in page
-    assert f'name="_selected_action" value="{jobs[0].pk}"' in page
-    assert (
-        "Enter a valid date/time"
-        in superuser_client.post(JOBS, {**data, "run_after": "soon"}).content.decode()
-    )
-    assert run_action(superuser_client, "reschedule_jobs", *jobs, run_after="2200-01-01T08:00") == [
-        "Reschedule: 2 jobs changed: scheduled.",
-        "Reschedule: 1 job was not changed: the job is running.",
-    ]
-    assert Job.objects.get(pk=jobs[0].pk).run_after.year == 2200
-    button = f"{JOBS}{jobs[0].pk}/reschedule/"
-    assert "When should 1 job run?" in superuser_client.post(button).content.decode()
-    assert superuser_client.post(button, {"run_after": "2300-01-01T08:00"}).status_code == 302
-    assert Job.objects.get(pk=jobs[0].pk).run_after.year == 2300
+def test_move_prompts_for_priority_and_applies_it(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job("ready")
+    page = superuser_client.post(JOBS, {"action": "move_jobs", "_selected_action": job.pk})
+    assert f'name="_selected_action" value="{job.pk}"' in page.text
+    button = f"{JOBS}{job.pk}/move/"
+    assert "Choose a new queue or priority for 1 job." in superuser_client.post(button).text
+    assert "Enter a whole number" in superuser_client.post(button, {"priority": "high"}).text
+    assert superuser_client.post(button, {"priority": "7"}).status_code == 302
+    assert Job.objects.get().priority == 7
 
 
 def test_retrying_done_jobs_requires_confirmation(
@@ -321,7 +309,7 @@ def test_resubmitted_confirmation_retries_done_jobs_once(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now", "revoke_leases"])
+@pytest.mark.parametrize("action", ["cancel_jobs", "run_jobs_now"])
 def test_action_on_all_pages_requires_confirmation_showing_job_count(
     action: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
@@ -329,7 +317,7 @@ def test_action_on_all_pages_requires_confirmation_showing_job_count(
     confirmation = superuser_client.post(
         JOBS, {"action": action, "select_across": "1", "_selected_action": jobs[0].pk}
     )
-    count = "1 job" if action in ("run_jobs_now", "revoke_leases") else "2 jobs"
+    count = "1 job" if action == "run_jobs_now" else "2 jobs"
     assert re.search(rf"{count}\b.*\?", get_page_text(confirmation))
     assert set(Job.objects.values_list("state", flat=True)) == {"running", "scheduled"}
     assert superuser_client.post(JOBS, get_form_data(confirmation)).status_code == 302
@@ -379,17 +367,17 @@ def test_actions_preserve_changelist_filters(
     assert len(back.context["cl"].result_list) == 50
 
 
-def test_lease_is_not_revoked_if_job_was_claimed_again_after_page_loaded(
+def test_job_is_not_retried_if_it_was_claimed_again_after_page_loaded(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    job = make_job("running", generation=7)
+    job = make_job("failed", generation=7)
     page = superuser_client.get(f"{JOBS}{job.pk}/change/").content.decode()
     assert '<input type="hidden" name="seen_generation" value="7">' in page
     Job.objects.update(generation=8)
-    response = superuser_client.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "7"}, follow=True)
+    response = superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "7"}, follow=True)
     assert [str(message) for message in response.context["messages"]] == [
-        "Revoke lease: 1 job was not changed: the job has been claimed again."
+        "Retry: 1 job was not changed: the job has been claimed again."
     ]
-    superuser_client.post(f"{JOBS}{job.pk}/revoke_lease/", {"seen_generation": "8"})
+    superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "8"})
     assert Job.objects.get().state == "ready"
     assert Event.objects.get().actor == "boss"

@@ -97,7 +97,6 @@ def test_delete_link_skips_a_job_that_was_retried_after_its_page_was_shown(
         ("cancel", "running", "1 job changed: cancellation requested"),
         ("retry", "failed", "not changed: the job has been claimed again"),
         ("retry", "done", "not changed: the job has been claimed again"),
-        ("revoke_lease", "running", "not changed: the job has been claimed again"),
     ],
 )
 def test_button_of_a_job_that_was_claimed_after_its_page_was_shown(
@@ -111,7 +110,6 @@ def test_button_of_a_job_that_was_claimed_after_its_page_was_shown(
 @pytest.mark.parametrize(
     ("action", "state", "change", "reason"),
     [
-        ("revoke_leases", "running", {"generation": 2}, "claimed again"),
         ("retry_jobs", "failed", {"generation": 2}, "claimed again"),
         ("delete_selected", "failed", {"state": "ready", "finished_at": None}, "retried since"),
     ],

@@ -23,9 +23,7 @@ MakeJob = Callable[..., Job]
         ("cancel_jobs", "cancel", 4),
         ("retry_jobs", "retry", 2),
         ("run_jobs_now", "run-now", 1),
-        ("reschedule_jobs", "reschedule --run-after 1h", 2),
         ("move_jobs", "move --to-priority 1", 2),
-        ("revoke_leases", "revoke-lease", 1),
     ],
 )
 def test_count_equals_the_jobs_changed(
@@ -43,7 +41,7 @@ def test_count_equals_the_jobs_changed(
     page = superuser_client.post(JOBS, {"action": action, **SELECT_ALL})
     assert f" {count} job" in page.context["question"] and "left out: the job" in get_page_text(page)
     assert f" to {count} job" in out.getvalue()
-    superuser_client.post(JOBS, {**get_form_data(page), "run_after": "2200-01-01", "priority": "1"})
+    superuser_client.post(JOBS, {**get_form_data(page), "priority": "1"})
     assert Event.objects.count() == count
 
 

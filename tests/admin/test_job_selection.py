@@ -200,7 +200,7 @@ def test_command_applies_its_limit_to_the_matching_jobs(make_job: MakeJob) -> No
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids[1:3]
 
 
-STATE_BY_ACTION = {"retry_jobs": "failed", "run_jobs_now": "scheduled", "revoke_leases": "running"}
+STATE_BY_ACTION = {"retry_jobs": "failed", "run_jobs_now": "scheduled"}
 
 
 @pytest.mark.parametrize("action", ACTIONS)
@@ -325,7 +325,7 @@ def test_positional_secret_stays_hidden_after_the_signature_has_changed(
 def test_every_view_that_changes_a_job_requires_permission_to_view_jobs(
     make_staff_client: Callable[..., Client], make_job: MakeJob
 ) -> None:
-    names = ("retry", "cancel", "run_now", "reschedule", "move", "revoke_lease", "delete")
+    names = ("retry", "cancel", "run_now", "move", "delete")
     client, job = make_staff_client(*(f"{name}_job" for name in names)), make_job()
     for name in (*names, "history", "change", "download/payload"):
         assert client.post(f"{JOBS}{job.pk}/{name}/", {"post": "yes"}).status_code == 403, name

@@ -17,24 +17,20 @@ ACTION_REQUIREMENTS = {
     "retry_jobs": ("failed", "retry_job"),
     "cancel_jobs": ("ready", "cancel_job"),
     "run_jobs_now": ("scheduled", "run_now_job"),
-    "reschedule_jobs": ("ready", "reschedule_job"),
     "move_jobs": ("ready", "move_job"),
-    "revoke_leases": ("running", "revoke_lease_job"),
     "delete_selected": ("done", "delete_job"),
 }
 BUTTON_ACTIONS = {
     "retry": "retry_jobs",
     "cancel": "cancel_jobs",
     "run_now": "run_jobs_now",
-    "reschedule": "reschedule_jobs",
     "move": "move_jobs",
-    "revoke_lease": "revoke_leases",
 }
 WRITE_PERMISSIONS = {permission for _state, permission in ACTION_REQUIREMENTS.values()} | {
     "change_job",
     "add_job",
 }
-ACTION_FORM_DATA = {"run_after": "2200-01-01T00:00", "priority": "5"}  # For the reschedule and move forms.
+ACTION_FORM_DATA = {"priority": "5"}  # For the move form.
 
 
 def snapshot() -> list[tuple[Any, ...]]:

@@ -217,8 +217,8 @@ def test_untranslatable_text_is_detected(
 
 
 # Input for the confirmation forms of admin actions.
-VALID_FORM_DATA = {"run_after": "2200-01-01T08:00", "queue": "reports", "priority": "7", "post": "yes"}
-INVALID_FORM_DATA = {"run_after": "?", "queue": "*", "priority": "1"}
+VALID_FORM_DATA = {"queue": "reports", "priority": "7", "post": "yes"}
+INVALID_FORM_DATA = {"queue": "*", "priority": "1"}
 
 
 @pytest.mark.parametrize("model", [Job, Queue, Schedule, Worker])

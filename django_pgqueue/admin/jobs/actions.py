@@ -1,4 +1,4 @@
-"""The actions and buttons of `JobAdmin`: retry, run now, cancel, reschedule, move, revoke a lease and delete.
+"""The actions and buttons of `JobAdmin`: retry, run now, cancel, move and delete.
 
 Each action checks its own permission and uses the same transitions as `operations`. Jobs are processed in
 batches, with a time limit for each request.
@@ -60,8 +60,8 @@ LOCK_TIMEOUT = timedelta(seconds=1)
 class JobAction:
     """The definition of an admin action on jobs: its name, label and confirmation question.
 
-    `operation` is the change to apply to each job. If the action needs user input, such as a new queue name,
-    its form builds the real operation, and this one only determines which jobs can change.
+    `operation` is the change to apply to each job. For a move, `MoveJobsForm` builds the real operation, and this
+    one only determines which jobs can change.
     """
 
     name: str
@@ -88,12 +88,6 @@ RUN_NOW = JobAction(
     question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "number"),
     operation=transitions.RUN_NOW_OPERATION,
 )
-RESCHEDULE = JobAction(
-    name="reschedule",
-    label=gettext_lazy("Reschedule"),
-    question=ngettext_lazy("When should %(count)s job run?", "When should %(count)s jobs run?", "number"),
-    operation=transitions.build_reschedule_operation(timedelta(0)),
-)
 MOVE = JobAction(
     name="move",
     label=gettext_lazy("Move"),
@@ -104,17 +98,7 @@ MOVE = JobAction(
     ),
     operation=transitions.build_move_operation(),
 )
-REVOKE_LEASE = JobAction(
-    name="revoke_lease",
-    label=gettext_lazy("Revoke lease"),
-    question=ngettext_lazy(
-        "Revoke the lease of %(count)s job?", "Revoke the leases of %(count)s jobs?", "number"
-    ),
-    operation=transitions.REVOKE_LEASE_OPERATION,
-)
-JOB_ACTIONS = {
-    job_action.name: job_action for job_action in (RETRY, CANCEL, RUN_NOW, RESCHEDULE, MOVE, REVOKE_LEASE)
-}
+JOB_ACTIONS = (RETRY, CANCEL, RUN_NOW, MOVE)
 
 
 @admin.action(permissions=["retry"], description=gettext_lazy("Retry selected finished jobs"))
@@ -138,29 +122,12 @@ def cancel_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[An
     return _run_action_on_selected_jobs(job_admin, request, job_action, "cancel_jobs")
 
 
-@admin.action(permissions=["reschedule"], description=gettext_lazy("Reschedule selected jobs"))
-def reschedule_jobs(
-    job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]
-) -> HttpResponse | None:
-    """Prompt for a time and reschedule the selected waiting jobs."""
-    return _run_action_on_selected_jobs(job_admin, request, RESCHEDULE, "reschedule_jobs")
-
-
 @admin.action(
     permissions=["move"], description=gettext_lazy("Move selected jobs to another queue or priority")
 )
 def move_jobs(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
     """Prompt for a new queue or priority and apply it to the selected waiting jobs."""
     return _run_action_on_selected_jobs(job_admin, request, MOVE, "move_jobs")
-
-
-@admin.action(permissions=["revoke_lease"], description=gettext_lazy("Revoke the leases of selected jobs"))
-def revoke_leases(job_admin: JobAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-    """Take the selected running jobs away from their workers and make the jobs ready again.
-
-    The previous workers can no longer record results for these jobs.
-    """
-    return _run_action_on_selected_jobs(job_admin, request, REVOKE_LEASE, "revoke_leases")
 
 
 @admin.action(permissions=["delete"], description=gettext_lazy("Delete selected jobs"))
@@ -309,8 +276,9 @@ def _confirm_and_perform_job_action(
         back_url=back_url,
         filters=_describe_selection(request) if action else (),
     )
-    if form_class := confirmation.ACTION_FORMS.get(job_action.name):
-        form = form_class(request.POST if form_class.base_fields.keys() & request.POST.keys() else None)
+    if job_action is MOVE:
+        is_submitted = confirmation.MoveJobsForm.base_fields.keys() & request.POST.keys()
+        form = confirmation.MoveJobsForm(request.POST if is_submitted else None)
         if not form.is_valid():
             return render_page(form=form, notes=notes)
         if perform_job_action(request, job_action, ids, operation=form.build_job_operation()) and (

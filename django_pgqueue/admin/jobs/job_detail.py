@@ -150,9 +150,7 @@ def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[action
     if job.state == State.SCHEDULED:
         available.append(actions.RUN_NOW)
     if job.state in WAITING_STATES:
-        available += [actions.RESCHEDULE, actions.MOVE]
-    if job.state == State.RUNNING:
-        available.append(actions.REVOKE_LEASE)
+        available.append(actions.MOVE)
     if job.state in UNFINISHED_STATES and not (job.state == State.RUNNING and job.cancel_requested_at):
         available.append(actions.CANCEL)
     return available

@@ -105,9 +105,7 @@ class JobAdmin(ReadOnlyAdmin):
         admin_actions.retry_jobs,
         admin_actions.run_jobs_now,
         admin_actions.cancel_jobs,
-        admin_actions.reschedule_jobs,
         admin_actions.move_jobs,
-        admin_actions.revoke_leases,
         admin_actions.delete_selected,
     ]
     fieldsets = [
@@ -271,7 +269,7 @@ class JobAdmin(ReadOnlyAdmin):
                 ),
                 name=f"django_pgqueue_job_{job_action.name}",
             )
-            for job_action in admin_actions.JOB_ACTIONS.values()
+            for job_action in admin_actions.JOB_ACTIONS
         ]
         views.append(
             path(
@@ -310,17 +308,9 @@ class JobAdmin(ReadOnlyAdmin):
         """Whether the user may run scheduled jobs now."""
         return admin_actions.has_action_permission(request, admin_actions.RUN_NOW)
 
-    def has_reschedule_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may reschedule waiting jobs."""
-        return admin_actions.has_action_permission(request, admin_actions.RESCHEDULE)
-
     def has_move_permission(self, request: HttpRequest) -> bool:
         """Whether the user may move waiting jobs to another queue or priority."""
         return admin_actions.has_action_permission(request, admin_actions.MOVE)
-
-    def has_revoke_lease_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may revoke the leases of running jobs."""
-        return admin_actions.has_action_permission(request, admin_actions.REVOKE_LEASE)
 
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Whether the user may delete jobs. Like every action, this also requires permission to view them."""
