@@ -1,7 +1,6 @@
 """Django admin integration. Jobs are read-only and can be changed only through admin actions."""
 
 from .dashboard import DashboardAdmin
-from .events import EventAdmin
 from .failures import FailureAdmin
 from .jobs.model_admin import JobAdmin
 from .limits import LimitAdmin
@@ -13,7 +12,6 @@ from .workers import WorkerAdmin
 
 __all__ = [
     "DashboardAdmin",
-    "EventAdmin",
     "FailureAdmin",
     "JobAdmin",
     "LimitAdmin",

@@ -28,7 +28,7 @@ from django.utils.translation import gettext_lazy
 from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
 from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..jobs.progress import get_job_progress
-from ..models import Event, Failure, Job, Rejection, Schedule
+from ..models import Failure, Job, Rejection, Schedule
 from ..monitoring import history
 from ..monitoring.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
 from .databases import DATABASE_PARAM, get_page_database
@@ -147,7 +147,7 @@ def row_id(row: Model) -> str:
 
 
 @admin.display(description=gettext_lazy("generation"), ordering="-generation")
-def generation(row: Job | Event | Failure | Rejection) -> str:
+def generation(row: Job | Failure | Rejection) -> str:
     """Show the row's generation."""
     return str(row.generation)
 

@@ -11,17 +11,7 @@ from django.utils.translation import gettext as _
 from ..db.routing import iter_queue_databases
 from .databases import add_database_to_url
 
-MODEL_ORDER = (
-    "Job",
-    "TaskStats",
-    "Queue",
-    "Worker",
-    "Schedule",
-    "LimitState",
-    "Failure",
-    "Rejection",
-    "Event",
-)
+MODEL_ORDER = ("Job", "TaskStats", "Queue", "Worker", "Schedule", "LimitState", "Failure", "Rejection")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

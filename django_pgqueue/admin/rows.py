@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         clock: datetime
 
     class HistoryRecordRow(Row):
-        """An event, failure or rejection from `JobHistoryRecordAdmin.get_queryset()`."""
+        """A failure or rejection from `JobHistoryRecordAdmin.get_queryset()`."""
 
         job_id: int
         created_at: datetime

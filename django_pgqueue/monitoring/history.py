@@ -49,7 +49,7 @@ from ..models.fields import TextArrayField
 from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE
 from ..tracebacks import MAX_TRACEBACK_CHARS, find_task_line
 
-# The number of rows read for each kind of record. Older rows are available in the admin's change lists.
+# The number of rows read for each kind of record. The admin's lists have older failures and rejections.
 MAX_HISTORY_ROWS = 50
 MAX_SHOWN_RELATED_JOBS = 20
 MAX_HISTORY_MESSAGE_CHARS = 2_000

@@ -7,7 +7,7 @@ import pytest
 from django.test import Client
 
 from django_pgqueue.admin.jobs.job_list import JobChangeList
-from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
+from django_pgqueue.models import Failure, Job, Rejection, Worker
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
 
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.compat
 
 BASE = "/admin/django_pgqueue/"
 JOBS = f"{BASE}job/"
-LISTS = ["job", "rejection", "event", "failure", "worker"]
+LISTS = ["job", "rejection", "failure", "worker"]
 MakeJob = Callable[..., Job]
 
 
 def create_rows(count: int, make_job: MakeJob) -> None:
-    """Make `count` jobs, each with a failure, a rejection and an event, and as many workers."""
+    """Make `count` jobs, each with a failure and a rejection, and as many workers."""
     jobs = [make_job("failed", worker_ids=["a"], queue=f"q{number % 3}").pk for number in range(count)]
     defaults = {"generation": 1}
     Failure.objects.bulk_create(
@@ -29,7 +29,6 @@ def create_rows(count: int, make_job: MakeJob) -> None:
     Rejection.objects.bulk_create(
         Rejection(job_id=job, action="complete", verdict="superseded", **defaults) for job in jobs
     )
-    Event.objects.bulk_create(Event(job_id=job, kind="released", **defaults) for job in jobs)
     Worker.objects.bulk_create(Worker(id=f"w{job}", host="h", pid=1, concurrency=1) for job in jobs)
 
 

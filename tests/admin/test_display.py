@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.models import Event, Job, Rejection, Worker
+from django_pgqueue.models import Job, Rejection, Worker
 from tests.admin.helpers import get_page_text, get_row_cells
 
 BASE = "/admin/django_pgqueue/"
@@ -81,17 +81,15 @@ def test_timestamps_include_time_zone(superuser_client: Client, make_job: MakeJo
 def test_deleted_job_is_shown_without_link(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job()
     for job_id in (job.pk, 987654):
-        Event.objects.create(job_id=job_id, generation=1, kind="released")
         Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded")
-    for model in (Event, Rejection):
-        url = f"{BASE}{model._meta.model_name}/"
-        for page in (
-            superuser_client.get(url),
-            superuser_client.get(f"{url}{model.objects.latest('pk').pk}/change/"),
-        ):
-            assert "987654 (deleted)" in get_page_text(page)
-            assert "/job/987654/" not in page.content.decode()
-        assert f"/job/{job.pk}/change/" in superuser_client.get(url).content.decode()
+    url = f"{BASE}rejection/"
+    for page in (
+        superuser_client.get(url),
+        superuser_client.get(f"{url}{Rejection.objects.latest('pk').pk}/change/"),
+    ):
+        assert "987654 (deleted)" in get_page_text(page)
+        assert "/job/987654/" not in page.content.decode()
+    assert f"/job/{job.pk}/change/" in superuser_client.get(url).content.decode()
 
 
 def test_job_links_to_worker_only_if_registered(superuser_client: Client, make_job: MakeJob) -> None:

@@ -78,10 +78,6 @@ def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -
             f"{BASE}rejection/",
             f"{BASE}rejection/?verdict={XSS_PAYLOAD}",
             f"{BASE}rejection/{Rejection.objects.get().pk}/change/",
-            f"{BASE}event/",
-            f"{BASE}event/?kind={XSS_PAYLOAD}",
-            f"{BASE}event/?q={XSS_PAYLOAD}",
-            f"{BASE}event/{Event.objects.get().pk}/change/",
             f"{BASE}worker/",
         )
     ]
@@ -133,7 +129,7 @@ def test_ids_in_urls_are_not_localized(
     rejection = Rejection.objects.create(
         pk=8_654_321, job_id=job.pk, generation=1, action="complete", verdict="superseded"
     )
-    event = Event.objects.create(pk=9_654_321, job_id=job.pk, generation=4321, kind="released")
+    Event.objects.create(pk=9_654_321, job_id=job.pk, generation=4321, kind="released")
     pages = {
         url: superuser_client.get(url).content.decode()
         for url in (
@@ -146,8 +142,6 @@ def test_ids_in_urls_are_not_localized(
             f"{BASE}failure/{failure.pk}/change/",
             f"{BASE}rejection/",
             f"{BASE}rejection/{rejection.pk}/change/",
-            f"{BASE}event/",
-            f"{BASE}event/{event.pk}/change/",
         )
     }
     for html in pages.values():

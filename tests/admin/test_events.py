@@ -1,4 +1,4 @@
-"""Tests for the event admin and for the actor recorded by admin actions."""
+"""Tests for the events that admin actions record, and for their display in a job's timeline."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -10,9 +10,9 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Event, Job
+from django_pgqueue.monitoring.history import MAX_HISTORY_ROWS
 
 BASE = "/admin/django_pgqueue/"
-EVENTS = f"{BASE}event/"
 MakeJob = Callable[..., Job]
 RunAction = Callable[..., list[str]]
 
@@ -21,41 +21,30 @@ def create_event(**columns: Any) -> Event:
     return Event.objects.create(**{"job_id": 1, "generation": 1, "kind": "released", **columns})
 
 
-def get_listed_ids(client: Client, **query: object) -> list[int]:
-    return [row.pk for row in client.get(EVENTS, query).context["cl"].result_list]
-
-
 @pytest.mark.essential
-def test_events_are_listed_newest_first_with_detail_pages(
-    superuser_client: Client, make_job: MakeJob
+def test_timeline_shows_events_only_with_permission(
+    make_staff_client: Callable[..., Client], make_job: MakeJob
 ) -> None:
     job = make_job()
-    old = create_event(job_id=job.pk, kind="snoozed", actor="box-1:1:a", note="for 1:00:00")
-    new = create_event(job_id=job.pk, generation=7, kind="retried", actor="anna")
-    assert get_listed_ids(superuser_client) == [new.pk, old.pk]
-    page = superuser_client.get(EVENTS).content.decode()
-    for text in (
-        "snoozed",
-        "box-1:1:a",
-        "for 1:00:00",
-        "retried",
-        "anna",
-        f'href="{BASE}job/{job.pk}/change/"',
-    ):
-        assert text in page
-    page = superuser_client.get(f"{EVENTS}{old.pk}/change/").content.decode()
-    assert "snoozed" in page and "for 1:00:00" in page and 'name="_save"' not in page
+    create_event(job_id=job.pk, kind="snoozed", actor="box-1:1:a", note="for 1:00:00")
+    url = f"{BASE}job/{job.pk}/change/"
+    shown = make_staff_client("view_job", "view_event").get(url).text
+    hidden = make_staff_client("view_job").get(url).text
+    for text in ("Snoozed", "box-1:1:a", "for 1:00:00"):
+        assert text in shown and text not in hidden
 
 
-def test_events_are_filtered_by_kind_job_and_actor(superuser_client: Client) -> None:
-    first = create_event(job_id=5, actor="anna")
-    second = create_event(job_id=5, kind="run_now", actor="ben")
-    third = create_event(job_id=6, kind="run_now", actor="annabel")
-    assert get_listed_ids(superuser_client, kind="run_now") == [third.pk, second.pk]
-    assert get_listed_ids(superuser_client, job=5) == [second.pk, first.pk]
-    assert get_listed_ids(superuser_client, q="5") == [second.pk, first.pk]
-    assert get_listed_ids(superuser_client, q="anna") == [third.pk, first.pk]
-    assert get_listed_ids(superuser_client, kind="nothing") == []
+def test_timeline_says_that_older_events_are_omitted(superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job()
+    url, notice = (
+        f"{BASE}job/{job.pk}/change/",
+        f"The newest {MAX_HISTORY_ROWS} records of each kind are shown.",
+    )
+    for _ in range(MAX_HISTORY_ROWS):
+        create_event(job_id=job.pk)
+    assert notice not in superuser_client.get(url).text
+    create_event(job_id=job.pk)
+    assert notice in superuser_client.get(url).text
 
 
 @pytest.mark.slow
@@ -98,9 +87,8 @@ def test_event_username_is_stored_verbatim_and_html_escaped_on_display(make_job:
     job = make_job("failed")
     client.post(f"{BASE}job/{job.pk}/retry/")
     assert Event.objects.get().actor == name
-    for url in (EVENTS, f"{BASE}job/{job.pk}/change/"):
-        page = client.get(url).content.decode()
-        assert "<b>Zo" not in page and "&lt;b&gt;Zoë&lt;/b&gt;" in page
+    page = client.get(f"{BASE}job/{job.pk}/change/").content.decode()
+    assert "<b>Zo" not in page and "&lt;b&gt;Zoë&lt;/b&gt;" in page
 
 
 def test_events_stay_when_their_job_is_deleted(

@@ -9,10 +9,10 @@ from django.contrib import admin
 from django.test import Client
 
 from django_pgqueue.admin.jobs import actions
-from django_pgqueue.models import Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
+from django_pgqueue.models import Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 
 BASE = "/admin/django_pgqueue/"
-MODELS = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
+MODELS = [Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
 NUL, TOO_LARGE = "%00", str(2**63)
 INVALID_INTEGER_IDS = ["x", "-1", "1.5", "%C2%B2", TOO_LARGE, "9" * 5000, NUL, f"1{NUL}"]
 INVALID_TEXT_IDS = [NUL, f"a{NUL}b"]

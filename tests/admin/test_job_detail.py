@@ -68,8 +68,6 @@ def test_pages_render_for_unusual_field_values(
         f"{BASE}failure/{Failure.objects.get().pk}/change/",
         f"{BASE}rejection/",
         f"{BASE}rejection/{Rejection.objects.get().pk}/change/",
-        f"{BASE}event/",
-        f"{BASE}event/{Event.objects.get().pk}/change/",
     ):
         is_refused = job.state == "running" and url.endswith("/delete/")
         assert superuser_client.get(url, follow=is_refused).status_code == 200
@@ -115,7 +113,6 @@ def test_long_job_history_is_truncated_with_link_to_the_rest(
     assert "Snoozed, generation 399" in get_timeline_titles(page)
     assert "Snoozed, generation 349" not in get_timeline_titles(page)
     assert f"{BASE}failure/?job={job.pk}" in page.content.decode()
-    assert f"{BASE}event/?job={job.pk}" in page.content.decode()
 
 
 def test_job_page_query_count_does_not_grow_with_job_history(

@@ -20,7 +20,7 @@ def read_navigation(client, page: str) -> str:
 
 def test_navigation_marks_current_section(superuser_client, make_job):
     Queue.objects.create(name="emails", concurrency=1)
-    labels = "Dashboard Jobs Tasks Queues Workers Schedules Limits Failures Rejections Events"
+    labels = "Dashboard Jobs Tasks Queues Workers Schedules Limits Failures Rejections"
     for page, current in {
         "": "Dashboard",
         "job/": "Jobs",
@@ -61,11 +61,11 @@ def test_navigation_bar_is_the_only_menu_of_the_queue(superuser_client, make_job
     responses = [superuser_client.get(APP + page) for page in pages]
     data = {"action": "delete_selected", "_selected_action": schedule.pk}
     for response in (*responses, superuser_client.post(f"{APP}schedule/", data)):
-        assert response.text.count(f'href="{APP}event/"') == 1
+        assert response.text.count(f'href="{APP}rejection/"') == 1
         assert 'class="pgqueue-navigation"' in response.text
         assert ('href="/admin/auth/user/"' in response.text) is has_sidebar
         assert "app-django_pgqueue module" not in response.text
 
 
 def test_sidebar_does_not_deny_the_permissions_of_a_user_without_other_apps(make_staff_client):
-    assert "have permission" not in make_staff_client("view_event").get(f"{APP}event/").text
+    assert "have permission" not in make_staff_client("view_rejection").get(f"{APP}rejection/").text

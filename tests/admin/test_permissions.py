@@ -56,7 +56,7 @@ def test_view_only_staff_can_open_list_and_detail_pages(make_staff_client: Staff
     job = make_job("failed")
     failure = Failure.objects.create(job=job, generation=1, kind="error")
     rejection = Rejection.objects.create(job_id=job.pk, generation=1, action="complete", verdict="superseded")
-    event = Event.objects.create(job_id=job.pk, generation=1, kind="released")
+    Event.objects.create(job_id=job.pk, generation=1, kind="released")
     worker = Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     for url in (
         JOBS,
@@ -67,8 +67,6 @@ def test_view_only_staff_can_open_list_and_detail_pages(make_staff_client: Staff
         f"{BASE}failure/{failure.pk}/change/",
         f"{BASE}rejection/",
         f"{BASE}rejection/{rejection.pk}/change/",
-        f"{BASE}event/",
-        f"{BASE}event/{event.pk}/change/",
         f"{BASE}worker/",
         f"{BASE}worker/{worker.pk}/change/",
     ):
@@ -155,12 +153,11 @@ def test_post_without_csrf_token_is_forbidden(
     assert snapshot() == before
 
 
-@pytest.mark.parametrize("name", ["job", "failure", "rejection", "event", "worker"])
+@pytest.mark.parametrize("name", ["job", "failure", "rejection", "worker"])
 def test_superuser_cannot_add_or_edit_records(name: str, superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("running")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
-    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
     before = snapshot()
     assert superuser_client.get(f"{BASE}{name}/add/").status_code == 403
@@ -172,19 +169,18 @@ def test_superuser_cannot_add_or_edit_records(name: str, superuser_client: Clien
     assert snapshot() == before
 
 
-@pytest.mark.parametrize("name", ["failure", "rejection", "event", "worker"])
+@pytest.mark.parametrize("name", ["failure", "rejection", "worker"])
 def test_superuser_cannot_delete_history_or_worker_records(
     name: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     job = make_job()
     Rejection.objects.create(pk=job.pk, job_id=job.pk, generation=1, action="complete", verdict="superseded")
     Failure.objects.create(pk=job.pk, job=job, generation=1, kind="error")
-    Event.objects.create(pk=job.pk, job_id=job.pk, generation=1, kind="released")
     Worker.objects.create(id=str(job.pk), host="h", pid=1, concurrency=1)
     assert superuser_client.post(f"{BASE}{name}/{job.pk}/delete/", {"post": "yes"}).status_code == 403
     data = {"action": "delete_selected", "_selected_action": str(job.pk), "post": "yes"}
     superuser_client.post(f"{BASE}{name}/", data)
-    assert [model.objects.count() for model in (Failure, Rejection, Event, Worker)] == [1] * 4
+    assert [model.objects.count() for model in (Failure, Rejection, Worker)] == [1] * 3
 
 
 @pytest.mark.essential
@@ -194,7 +190,7 @@ def test_staff_without_permissions_get_403(make_staff_client: Staff, make_job: M
     assert client.get(JOBS).status_code == 403
     assert client.get(f"{JOBS}{job.pk}/change/").status_code == 403
     assert client.get(f"{JOBS}{job.pk}/download/payload/").status_code == 403
-    assert client.get(f"{BASE}event/").status_code == 403
+    assert client.get(f"{BASE}rejection/").status_code == 403
     assert "Job queue" not in client.get("/admin/").content.decode()
 
 

@@ -24,7 +24,7 @@ from django_pgqueue.models import (
 from django_pgqueue.monitoring import history
 
 MakeJob = Callable[..., Job]
-ALL_MODELS = [Event, Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
+ALL_MODELS = [Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
 SECOND_SITE_URL = "/staff/ops/"
 APP = "/django_pgqueue/"
 

@@ -65,7 +65,7 @@ def test_pages_of_locked_tables_say_that_they_timed_out(
     superuser_client: Client, monkeypatch: pytest.MonkeyPatch, atomic: bool
 ) -> None:
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic)
-    models = ("job", "failure", "event", "rejection", "worker", "schedule", "limitstate", "queue")
+    models = ("job", "failure", "rejection", "worker", "schedule", "limitstate", "queue")
     pages = [f"{model}/{page}" for model in models for page in ("", "1/change/")]
     with lock_tables(*models):
         for page in (*pages, "job/1/delete/", "job/1/history/", "job/1/download/payload/", "failure/groups/"):

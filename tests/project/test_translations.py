@@ -177,7 +177,7 @@ def reader(db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[TranslationChe
 
 
 # Rows with the same value in this field show the same messages, so one row per value is enough.
-DISTINCT_FIELD = {Job: "state", Event: "kind", Failure: "kind", Rejection: "verdict"}
+DISTINCT_FIELD = {Job: "state", Failure: "kind", Rejection: "verdict"}
 
 
 def get_sample_pks(model: type[models.Model]) -> list[Any]:

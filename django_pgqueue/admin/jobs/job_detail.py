@@ -105,10 +105,14 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         "timeline": history.entries,
         "can_view_claim_times": all(map(display.current_user_can_view, ("failure", "rejection"))),
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
+        "is_truncated": bool(history.has_more),
         "record_links": [
-            (label, admin_url(f"{name.removesuffix('s')}_changelist", job=job.pk))
-            for name, label in _get_history_link_labels().items()
-            if name in history.has_more
+            (label, admin_url(page, job=job.pk))
+            for kind, page, label in (
+                ("failures", "failure_changelist", _("All failures")),
+                ("rejections", "rejection_changelist", _("All rejections")),
+            )
+            if kind in history.has_more
         ],
         "max_records": MAX_HISTORY_ROWS,
         "dependency_groups": [
@@ -136,10 +140,6 @@ def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
         for state in State
         if state in stage.counts
     ]
-
-
-def _get_history_link_labels() -> dict[str, str]:
-    return {"failures": _("All failures"), "rejections": _("All rejections"), "events": _("All events")}
 
 
 def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[actions.JobAction]:
