@@ -147,7 +147,6 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             )
         ],
         "failures": [(group, _get_failure_group_url(group)) for group in data.failures],
-        "reruns": [(rerun, admin_url("job_change", rerun.job_id)) for rerun in data.reruns],
     }
 
 

@@ -198,26 +198,14 @@ class ReclaimedJob:
 
     @property
     def reason(self) -> str:
-        """A translated explanation of why the job ran again."""
+        """An explanation of why the job ran again, for `pgqueue status`."""
         if not self.is_rejected:
-            text = _("generation %(generation)s did not finish before its lease expired")
-            return text % {"generation": self.generation}
-        if self.is_failure:
-            text = _(
-                "generation %(generation)s was superseded by generation %(current)s, "
-                "and its failure report was rejected"
-            )
-        else:
-            text = _(
-                "generation %(generation)s was superseded by generation %(current)s, "
-                "and its completion was rejected"
-            )
-        reason = text % {"generation": self.generation, "current": self.current_generation}
-        return (
-            reason
-            if self.late_by is None
-            else _("%(what)s %(time)s later") % {"what": reason, "time": format_duration(self.late_by)}
+            return f"generation {self.generation} did not finish before its lease expired"
+        reason = (
+            f"generation {self.generation} was superseded by generation {self.current_generation}, "
+            f"and its {'failure report' if self.is_failure else 'completion'} was rejected"
         )
+        return reason if self.late_by is None else f"{reason} {format_duration(self.late_by)} later"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

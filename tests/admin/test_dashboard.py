@@ -51,18 +51,21 @@ def test_dashboard_shows_problems_with_links(client, unserved_job):
     assert f'href="{reverse("admin:django_pgqueue_job_changelist")}?queue=reports"' in page
     assert "10 attempts failed in the last hour" in page
     assert "worker-one" in page
-    assert f'href="{reverse("admin:django_pgqueue_job_change", args=[unserved_job.pk])}"' in page
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "permission, visible, hidden",
     [
-        ("view_job", ["Queue reports"], ["app.tasks.fails", "worker-one", "Ran twice"]),
-        ("view_failure", ["app.tasks.fails"], ["Queue reports", "worker-one", "Ran twice"]),
-        ("view_worker", ["worker-one"], ["Queue reports", "app.tasks.fails", "Ran twice"]),
-        ("view_rejection", ["Ran twice"], ["Queue reports", "app.tasks.fails", "worker-one"]),
-        ("view_event", [], ["Queue reports", "app.tasks.fails", "worker-one", "Ran twice", "Problems"]),
+        ("view_job", ["Queue reports"], ["app.tasks.fails", "worker-one", "Rejected completions"]),
+        ("view_failure", ["app.tasks.fails"], ["Queue reports", "worker-one", "Rejected completions"]),
+        ("view_worker", ["worker-one"], ["Queue reports", "app.tasks.fails", "Rejected completions"]),
+        ("view_rejection", ["Rejected completions"], ["Queue reports", "app.tasks.fails", "worker-one"]),
+        (
+            "view_event",
+            [],
+            ["Queue reports", "app.tasks.fails", "worker-one", "Rejected completions", "Problems"],
+        ),
     ],
 )
 def test_page_shows_only_what_the_user_may_view(client, unserved_job, permission, visible, hidden):
@@ -144,7 +147,7 @@ def test_dashboard_totals_include_all_queues(superuser_client):
 def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuser_client):
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
     assert "No alerts" in text
-    assert not re.findall("snapshot|None|Ran twice|Failed attempts|Oldest jobs", text)
+    assert not re.findall("snapshot|None|Failed attempts|Oldest jobs", text)
 
 
 def test_worker_list_shows_excluded_queues(superuser_client):
@@ -163,11 +166,3 @@ def test_failed_figure_is_highlighted_only_for_recent_failures(
     assert [(figure.value, figure.severity) for figure in figures if figure.label == "Failed"] == [
         ("1", severity)
     ]
-
-
-def test_job_that_ran_twice_is_shown_when_there_is_no_problem(superuser_client):
-    Rejection.objects.create(
-        job_id=1, generation=1, current_generation=2, action="complete", verdict="superseded"
-    )
-    text = get_page_text(superuser_client.get(DASHBOARD_URL))
-    assert "No alerts" in text and "Job ran twice" in text

@@ -33,9 +33,7 @@ def test_dashboard_shows_current_problems_without_scrolling(
             rf"stopped sending heartbeats.*{DEAD}",
         ],
         "What is stuck?": [rf"{UNSERVED}.*unserved", rf"{STUCK}.*stuck.*3 jobs"],
-        "Why did it run twice?": [
-            rf"Job {sample_incident.ran_twice}.*generation 1 was superseded by generation 2.*rejected"
-        ],
+        "Did a job run twice?": ["Rejected completions 1 in the last hour"],
         "Which queue is behind?": [rf"{BEHIND}.*behind.*18 min"],
         "What failed in the last hour, and is it one kind?": [
             rf"{SAME_FAILURES}.*{SYNC}|{SYNC}.*{SAME_FAILURES}"
