@@ -4,35 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from datetime import UTC, datetime, tzinfo
-from functools import partial
+from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
-from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect, JsonResponse
 from django.urls import URLPattern, path
-from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..conf import are_schedules_enabled
-from ..constants import MAX_TIME_ZONE, RunResult, State
+from ..constants import RunResult, State
 from ..db.routing import get_queue_database
 from ..exceptions import InvalidPayload
 from ..formatting import format_duration, format_number
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
-from ..monitoring.history import format_timestamp
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
 from ..operations.enqueue import build_placeholder_error, iter_argument_values
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
-    convert_scheduled_time_to_utc,
     format_time,
     save_schedule_changes,
     validate_schedule_task,
@@ -79,17 +74,6 @@ def run_schedules(
     return None
 
 
-@admin.action(permissions=["run"], description=gettext_lazy("Backfill selected schedules"))
-def backfill_schedules(
-    schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]
-) -> HttpResponse | None:
-    """Ask for a time, and run the selected schedules for that time."""
-    schedules = list(confirmation.filter_confirmed_rows(request, queryset))
-    return schedule_admin.backfill(
-        request, schedules, action="backfill_schedules", back_url=request.get_full_path()
-    )
-
-
 @admin.action(permissions=["change"], description=gettext_lazy("Enable selected schedules"))
 def enable_schedules(schedule_admin: ScheduleAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> None:
     """Enable the selected schedules. Each one enqueues its next job at its next scheduled time."""
@@ -117,39 +101,6 @@ class EnabledFilter(ChoiceFilter):
         if self.value() == "error":
             return queryset.exclude(error="")
         return queryset.filter(enabled=self.value() == "enabled") if self.value() else queryset
-
-
-class BackfillForm(forms.Form):
-    """The form that asks for the `scheduled_for` of a manual run. The cleaned time is in UTC."""
-
-    # A DateTimeField would interpret the time in the request's time zone, or not at all without USE_TZ.
-    scheduled_for = forms.CharField(
-        label=gettext_lazy("Scheduled for"),
-        widget=forms.DateTimeInput(attrs={"type": "datetime-local", "step": "1"}),
-    )
-    time_zone = forms.CharField(label=gettext_lazy("Time zone"), max_length=MAX_TIME_ZONE)
-
-    def clean_time_zone(self) -> tzinfo:
-        """Return the time zone with the submitted name."""
-        try:
-            return parse_schedule("every day", self.cleaned_data["time_zone"]).zone
-        except ValueError as error:
-            raise ValidationError(str(error)) from None
-
-    def clean(self) -> None:
-        """Interpret the time in the submitted time zone."""
-        if self.errors:
-            return
-        data = self.cleaned_data
-        try:
-            at = datetime.fromisoformat(data["scheduled_for"])
-            data["scheduled_for"] = convert_scheduled_time_to_utc(at, data["time_zone"])
-        except ValueError:
-            text = _("Enter a valid date and time. If the clocks change at that time, enter it in UTC.")
-            self.add_error("scheduled_for", text)
-        else:
-            if data["scheduled_for"] > datetime.now(UTC):
-                self.add_error("scheduled_for", _("Enter a time that is not in the future."))
 
 
 class ScheduleForm(ChangeTrackingModelForm):
@@ -299,7 +250,7 @@ class ScheduleAdmin(StatusPageAdmin):
     list_filter = [EnabledFilter]
     search_fields = ["name", "task"]
     search_help_text = gettext_lazy("Search by schedule name or task path.")
-    actions = [run_schedules, backfill_schedules, enable_schedules, disable_schedules]
+    actions = [run_schedules, enable_schedules, disable_schedules]
 
     class Media:
         js = ["django_pgqueue/schedule.js"]
@@ -375,13 +326,10 @@ class ScheduleAdmin(StatusPageAdmin):
             save_schedule_changes(obj, {name: form.cleaned_data[name] for name in form.changed_data})
 
     def build_status_page(self, request: HttpRequest, obj: ScheduleRow) -> StatusPage:
-        """Show the schedule's state and recent runs, and the buttons that run it."""
+        """Show the schedule's state and recent runs, and the button that runs it."""
         schedule = cast("ScheduleRow", obj.status.schedule)  # An invalid form has changed `obj`.
         schedule.status = obj.status
-        buttons = [
-            (self.with_preserved_filters(request, display.admin_url(page, schedule.pk)), label)
-            for page, label in (("schedule_run", _("Run now")), ("schedule_backfill", _("Backfill")))
-        ]
+        run_url = self.with_preserved_filters(request, display.admin_url("schedule_run", schedule.pk))
         details = render_details(schedule, DETAIL_FIELDS)
         if not self.has_change_permission(request, obj):  # Otherwise the form shows these.
             details += [
@@ -396,23 +344,17 @@ class ScheduleAdmin(StatusPageAdmin):
             title=schedule.name,
             badge=schedule_state_badge(schedule),
             summary=[schedule_rule_description(schedule), schedule.error],
-            buttons=buttons if self.has_run_permission(request) else [],
+            buttons=[(run_url, _("Run now"))] if self.has_run_permission(request) else [],
             table=_build_runs_table(schedule),
             details=details,
         )
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the URLs for the "Run now" and "Backfill" buttons and the rule preview."""
-        views: list[tuple[str, Callable[..., HttpResponse], str]] = [
-            ("preview/", self.preview_view, "preview"),
-            ("<int:schedule_id>/run/", self.run_view, "run"),
-            ("<int:schedule_id>/backfill/", partial(self.run_view, backfill=True), "backfill"),
-        ]
+        """Add the URLs for the "Run now" button and the rule preview."""
+        admin_view = self.admin_site.admin_view
         return [
-            *(
-                path(route, self.admin_site.admin_view(view), name=f"django_pgqueue_schedule_{name}")
-                for route, view, name in views
-            ),
+            path("preview/", admin_view(self.preview_view), name="django_pgqueue_schedule_preview"),
+            path("<int:schedule_id>/run/", admin_view(self.run_view), name="django_pgqueue_schedule_run"),
             *super().get_urls(),
         ]
 
@@ -424,64 +366,32 @@ class ScheduleAdmin(StatusPageAdmin):
             preview_schedule_rule(request.GET.get("rule", ""), request.GET.get("time_zone", ""))
         )
 
-    def run_view(self, request: HttpRequest, schedule_id: int, backfill: bool = False) -> HttpResponse:
-        """Handle the POST request from the "Run now" or "Backfill" button on a schedule's page."""
+    def run_view(self, request: HttpRequest, schedule_id: int) -> HttpResponse:
+        """Handle the POST request from the "Run now" button on a schedule's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
         if not (self.has_view_permission(request) and self.has_run_permission(request)):
             raise PermissionDenied
         url = self.with_preserved_filters(request, display.admin_url("schedule_change", schedule_id))
         for schedule in self.get_queryset(request).filter(pk=schedule_id):
-            if not backfill:
-                self.run_schedule_and_show_result(request, schedule)
-            elif form_page := self.backfill(request, [schedule], action="", back_url=url):
-                return form_page
+            self.run_schedule_and_show_result(request, schedule)
         return HttpResponseRedirect(url)
 
-    def backfill(
-        self, request: HttpRequest, schedules: list[ScheduleRow], *, action: str, back_url: str
-    ) -> HttpResponse | None:
-        """Run the schedules for the submitted time, or return the page that asks for the time."""
-        zones = {str(schedule.status.zone) for schedule in attach_status_to_schedules(schedules)}
-        form = BackfillForm(
-            request.POST if confirmation.is_action_confirmed(request) else None,
-            initial={"time_zone": zones.pop() if len(zones) == 1 else timezone.get_current_timezone_name()},
-        )
-        if form.is_valid():
-            for schedule in schedules:
-                self.run_schedule_and_show_result(request, schedule, form.cleaned_data["scheduled_for"])
-            return None
-        names = display.truncate(", ".join(schedule.name for schedule in schedules), 500)
-        return confirmation.render_confirmation_page(
-            self,
-            request,
-            [schedule.pk for schedule in schedules],
-            title=_("Backfill"),
-            question=_("For which time should %(names)s run?") % {"names": names},
-            notes=[_("The job is enqueued now and receives this time as context.scheduled_for.")],
-            action=action,
-            back_url=back_url,
-            form=form,
-        )
-
-    def run_schedule_and_show_result(
-        self, request: HttpRequest, schedule: Schedule, scheduled_for: datetime | None = None
-    ) -> None:
+    def run_schedule_and_show_result(self, request: HttpRequest, schedule: Schedule) -> None:
         """Enqueue a job for the schedule, record it in the admin history, and show the result."""
         try:
-            result = run_schedule(schedule.name, request.user.get_username(), scheduled_for=scheduled_for)
+            result = run_schedule(schedule.name, request.user.get_username())
         except ValueError as error:
             self.message_user(request, str(error), messages.ERROR)
             return
-        backfill = "" if scheduled_for is None else f" ({format_timestamp(scheduled_for)})"
-        self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id} + backfill)
+        self.log_change(request, schedule, _("Run now: job %(job)s") % {"job": result.id})
         text = (
             _("Job {} already holds the unique key for schedule {}. No new job was enqueued.")
             if result.existing
             else _("Enqueued job {} for schedule {}.")
         )
         link = display.render_link(display.admin_url("job_change", result.id), result.id)
-        self.message_user(request, format_html(text, link, schedule.name + backfill))
+        self.message_user(request, format_html(text, link, schedule.name))
 
     def apply_to_selected_schedules(
         self, request: HttpRequest, queryset: QuerySet[Any], operation: Callable[..., Any], label: str

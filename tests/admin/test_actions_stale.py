@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable
-from datetime import timedelta
 from html import unescape
 from typing import Any
 
@@ -141,14 +140,11 @@ def test_worker_that_starts_before_the_confirmation_is_not_drained(superuser_cli
     assert Worker.objects.get(drain_requested_at=None).pk == "new"
 
 
-@pytest.mark.parametrize("action", ["run_schedules", "backfill_schedules"])
-def test_schedule_that_is_added_before_the_confirmation_is_not_run(
-    superuser_client: Client, action: str
-) -> None:
+def test_schedule_that_is_added_before_the_confirmation_is_not_run(superuser_client: Client) -> None:
     url = "/admin/django_pgqueue/schedule/"
     columns = {"task": "testproject.shop.tasks.echo", "rule": "every day", "arguments": {"args": ["a"]}}
     Schedule.objects.create(name="old", **columns)
-    page = select_all(superuser_client, url, action)
+    page = select_all(superuser_client, url, "run_schedules")
     Schedule.objects.create(name="new", **columns)
-    submit(superuser_client, url, page, scheduled_for=(timezone.now() - timedelta(days=1)).isoformat())
+    submit(superuser_client, url, page)
     assert Job.objects.count() == 1

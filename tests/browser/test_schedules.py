@@ -1,4 +1,4 @@
-"""Browser tests for the schedule list's width and the backfill form."""
+"""Browser tests for the schedule list's width and a schedule's page."""
 
 from __future__ import annotations
 
@@ -39,15 +39,11 @@ def test_schedule_list_is_not_clipped_at_1440_pixels(
     assert checker.page.locator(".results").evaluate("each => each.scrollWidth <= each.clientWidth")
 
 
-def test_backfill_appears_in_recent_runs(checker: PageChecker) -> None:
+def test_manual_run_appears_in_recent_runs(checker: PageChecker) -> None:
     page = checker.page
     checker.open(get_schedule_url(create_schedule()))
     page.get_by_role("button", name="Run now").click()
-    page.get_by_role("button", name="Backfill").click()
-    page.get_by_label("Scheduled for").fill("2026-03-01T03:00")
-    checker.check_page()
-    page.get_by_role("button", name="Backfill").click()
-    assert "2026-03-01 03:00:00+01:00" in page.get_by_role("group", name="Recent runs").inner_text()
+    assert "manual" in page.get_by_role("group", name="Recent runs").inner_text()
     checker.check_page()
     assert not checker.problems, "\n".join(checker.problems)
 
