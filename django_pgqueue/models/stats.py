@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from django.db import models
-from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
 from ..constants import MAX_QUEUE_NAME, MAX_TASK_PATH
@@ -12,6 +11,8 @@ from .fields import IntegerArrayField
 
 class JobStats(models.Model):
     """Job counts and durations for one task, queue and minute, summed over all workers and kept for two days.
+
+    If the reply to a worker's commit is lost, the worker saves that batch of statistics again, so it may count twice.
 
     Attributes:
         reclaimed: The number of claims of jobs whose lease had expired during an attempt. They count in `claimed`.
@@ -50,22 +51,3 @@ class JobStats(models.Model):
     def __str__(self) -> str:
         minute = self.minute and f"{self.minute:%Y-%m-%d %H:%M}"  # Deleting a row clears its primary key.
         return f"{minute} {self.queue} {self.task}"
-
-
-class StatsFlush(models.Model):
-    """Records the sequence number of the last batch of job statistics that a worker saved.
-
-    This prevents double counting when the worker sends a batch again after a connection error.
-    """
-
-    worker = models.CharField(_("worker"), max_length=200, primary_key=True)
-    sequence = models.BigIntegerField(_("sequence"))
-    flushed_at = models.DateTimeField(_("statistics flushed at"), db_default=Now())
-
-    class Meta:
-        required_db_vendor = "postgresql"
-        verbose_name = _("statistics flush")
-        verbose_name_plural = _("statistics flushes")
-
-    def __str__(self) -> str:
-        return f"{self.worker}: {self.sequence}"

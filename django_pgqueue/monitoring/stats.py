@@ -318,21 +318,13 @@ _FLUSH_ASSIGNMENTS = ", ".join(
     ]
 )
 
-# Add a worker's counts to the rows for the current minute, by the database clock. The sequence number makes
-# this idempotent, because the worker resends a batch if the reply to its commit is lost. The worker's
-# StatsFlush row is locked first, so that a resend waits for the original. The JobStats rows are then locked
-# in key order. Both use the primary key. A stored histogram can have more buckets than an older worker sends.
+# Add a worker's counts to the rows for the current minute, by the database clock. The rows are locked in the
+# order of the primary key. A stored histogram can have more buckets than an older worker sends.
 FLUSH = f"""
-    WITH new_batch AS (
-        INSERT INTO django_pgqueue_statsflush AS f (worker, sequence) VALUES (%(worker)s, %(sequence)s)
-        ON CONFLICT (worker) DO UPDATE SET sequence = EXCLUDED.sequence, flushed_at = statement_timestamp()
-        WHERE f.sequence < EXCLUDED.sequence
-        RETURNING f.worker
-    )
     INSERT INTO django_pgqueue_jobstats AS m (minute, queue, task, {_COLUMNS})
     SELECT date_trunc('minute', statement_timestamp()), n.queue, n.task, {_FLUSH_VALUES}
     FROM unnest(%(queue)s::text[], %(task)s::text[], {_FLUSH_ARRAYS}) AS n (queue, task, {_COLUMNS})
-    WHERE EXISTS (SELECT FROM new_batch) ORDER BY n.queue, n.task
+    ORDER BY n.queue, n.task
     ON CONFLICT (minute, queue, task) DO UPDATE SET {_FLUSH_ASSIGNMENTS}
 """
 
@@ -341,16 +333,14 @@ FLUSH = f"""
 class StatsFlusher:
     """Save a worker's in-memory statistics to the `JobStats` table.
 
-    Each write has a sequence number, so it can be retried without counting anything twice. Unsaved statistics
-    are lost if the worker is killed.
+    A write that was not confirmed is repeated, even though it may have been committed. Unsaved statistics are
+    lost if the worker is killed.
     """
 
     stats: StatsCollector
-    worker: str
     using: str
     _written: CountersByTask = field(default_factory=dict, init=False)
     _sent: CountersByTask | None = field(default=None, init=False)  # Sent, but not yet confirmed.
-    _sequence: int = field(default=0, init=False)
     _error_logged: bool = field(default=False, init=False)
 
     def run_once(self) -> int:
@@ -365,7 +355,6 @@ class StatsFlusher:
         is_resend = self._sent is not None
         if self._sent is None:
             self._sent = self.stats.copy_counters(reset_maxima=True)
-            self._sequence += 1
         deltas = {key: count.subtract(self._written.get(key)) for key, count in self._sent.items()}
         deltas = {key: count for key, count in deltas.items() if not count.is_empty}
         if deltas:
@@ -381,8 +370,6 @@ class StatsFlusher:
 
     def _build_flush_query_params(self, deltas: CountersByTask) -> dict[str, Any]:
         return {
-            "worker": self.worker,
-            "sequence": self._sequence,
             "queue": [queue for queue, _ in deltas],
             "task": [task for _, task in deltas],
             **{
@@ -408,11 +395,8 @@ class StatsFlusher:
 
 STATS_RETENTION = timedelta(hours=48)
 PRUNE_BATCH_SIZE = 5_000
-# Delete rows older than `keep`, skipping locked rows. Both tables are small.
+# Delete rows older than `keep`, skipping locked rows. The table is small.
 PRUNE_STATS = """
-    WITH flushes AS (DELETE FROM django_pgqueue_statsflush WHERE worker = ANY (ARRAY(
-        SELECT worker FROM django_pgqueue_statsflush WHERE flushed_at < statement_timestamp() - %(keep)s::interval
-        ORDER BY worker FOR UPDATE SKIP LOCKED)))
     DELETE FROM django_pgqueue_jobstats WHERE ctid = ANY (ARRAY(
         SELECT ctid FROM django_pgqueue_jobstats WHERE minute < statement_timestamp() - %(keep)s::interval
         ORDER BY minute LIMIT %(limit)s FOR UPDATE SKIP LOCKED))

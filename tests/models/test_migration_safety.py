@@ -178,7 +178,7 @@ def test_concurrent_index_operations_require_non_atomic_migration(operation: Ope
         (RenameField("job", "progress", "advance"), "removes a name"),
         (AlterField("job", "progress", models.JSONField(db_default={})), "rejects NULLs from old code"),
         (AlterField("job", "task", models.TextField()), "rewrites the table"),
-        (DeleteModel("statsflush"), "removes a name"),
+        (DeleteModel("revocation"), "removes a name"),
         (RunPython(RunPython.noop), "cannot be reversed"),
         (SeparateDatabaseAndState([PostgresSQL("SELECT 1")]), "cannot be reversed"),
         (PostgresSQL("ALTER TABLE django_pgqueue_job ADD COLUMN new int NOT NULL", ""), "leaves out"),

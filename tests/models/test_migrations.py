@@ -26,7 +26,6 @@ TABLES = {
         "effect",
         "event",
         "failure",
-        "statsflush",
         "job",
         "limitstate",
         "jobstats",

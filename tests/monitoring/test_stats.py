@@ -16,7 +16,7 @@ from django_pgqueue.constants import State, Verdict
 from django_pgqueue.db.connections import atomic_with_short_lock_timeout
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
-from django_pgqueue.models import JobStats, StatsFlush
+from django_pgqueue.models import JobStats
 from django_pgqueue.monitoring import stats
 from django_pgqueue.monitoring.stats import (
     BUCKET_COUNT,
@@ -34,8 +34,8 @@ from tests.worker.factories import make_lease_for_queue
 ERROR = FormattedException(exception_class="builtins.ValueError", message="", traceback="")
 
 
-def make_flusher(collector: StatsCollector, worker: str = "w-1") -> StatsFlusher:
-    return StatsFlusher(stats=collector, worker=worker, using="default")
+def make_flusher(collector: StatsCollector) -> StatsFlusher:
+    return StatsFlusher(stats=collector, using="default")
 
 
 def totals(**filters: Any) -> dict[str, int]:
@@ -106,7 +106,7 @@ def test_stats_from_several_workers_are_summed() -> None:
     ]
     one.record_claims(jobs)
     other.record_claims(jobs)
-    flushes = make_flusher(one), make_flusher(other, "w-2")
+    flushes = make_flusher(one), make_flusher(other)
     for flush in flushes:
         flush.run_once()
         flush.run_once()  # nothing new
@@ -119,21 +119,21 @@ def test_stats_from_several_workers_are_summed() -> None:
 
 
 @pytest.mark.django_db
-def test_flush_retried_after_lost_reply_does_not_double_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_is_repeated_after_a_connection_error(monkeypatch: pytest.MonkeyPatch) -> None:
     collector = StatsCollector()
     collector.record_claims([make_lease_for_queue("q")])
     flush = make_flusher(collector)
 
     @contextmanager
-    def disconnect_after_commit(alias: str) -> Iterator[None]:
+    def disconnect_before_commit(alias: str) -> Iterator[None]:
         with atomic_with_short_lock_timeout(alias):
             yield
-        raise OperationalError("server closed the connection unexpectedly")
+            raise OperationalError("server closed the connection unexpectedly")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError):
-        patch.setattr(stats, "atomic_with_short_lock_timeout", disconnect_after_commit)
+        patch.setattr(stats, "atomic_with_short_lock_timeout", disconnect_before_commit)
         flush.run_once()
-    assert totals()["claimed"] == 1
+    assert not JobStats.objects.exists()
     collector.record_claims([make_lease_for_queue("q")])  # Recorded before the retry.
     assert flush.run_once(), "there is more to write"
     assert totals()["claimed"] == 1
@@ -159,10 +159,8 @@ def test_stats_write_failure_is_logged_once_and_not_raised(caplog: pytest.LogCap
 def test_stats_are_pruned_after_two_days() -> None:
     for age in (47, 49):
         JobStats.objects.create(minute=Now() - timedelta(hours=age), queue="q", task="t", claimed=age)
-        StatsFlush.objects.create(worker=str(age), sequence=1, flushed_at=Now() - timedelta(hours=age))
     assert StatsPruner(using="default").run_once() == 1
     assert totals()["claimed"] == 47
-    assert StatsFlush.objects.get().worker == "47"
 
 
 @pytest.mark.django_db

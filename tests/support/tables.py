@@ -23,7 +23,6 @@ TABLES = (
     "django_pgqueue_limitstate",
     "django_pgqueue_queue",
     "django_pgqueue_jobstats",
-    "django_pgqueue_statsflush",
     "django_admin_log",
     "django_session",
     "auth_user_user_permissions",

@@ -39,7 +39,7 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
 ) -> None:
     """Only the killed worker's unflushed counts may be missing, and no job is counted twice."""
     failing = total // 100
-    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    harness.sql("TRUNCATE django_pgqueue_jobstats")
     harness.enqueue_many("noop", total - failing)
     harness.enqueue_many("always_fail", failing, max_attempts=1, priority=1)
     workers = [harness.worker(faults="quick-flushes") for _ in range(3)]
@@ -88,7 +88,7 @@ def test_statistics_stay_consistent_after_connection_loss_and_worker_kill(
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_every_kind_of_attempt_records_its_duration(harness: ProcessHarness, pool: str) -> None:
-    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    harness.sql("TRUNCATE django_pgqueue_jobstats")
     tasks = ["noop", "always_fail", "complete_in_block", "acomplete_in_block", "transactional_note"]
     for task in [*tasks, *(["kill_own_process"] if pool == "processes" else [])]:
         harness.enqueue(task, max_attempts=1)

@@ -243,7 +243,7 @@ def test_job_can_start_and_terminate_subprocesses(harness: ProcessHarness, start
 def test_snoozed_and_released_attempts_record_their_duration(
     harness: ProcessHarness, start: StartWorker
 ) -> None:
-    harness.sql("TRUNCATE django_pgqueue_jobstats, django_pgqueue_statsflush")
+    harness.sql("TRUNCATE django_pgqueue_jobstats")
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", "--shutdown-timeout", "0.1")
     for job in (enqueue(harness, "hold", "never"), enqueue(harness, "await_forever")):
         harness.wait_note("started", job)
