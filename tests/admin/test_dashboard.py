@@ -44,13 +44,15 @@ def unserved_job():
 
 
 @pytest.mark.essential
-def test_dashboard_shows_problems_with_links(client, unserved_job):
+def test_dashboard_shows_problems_with_links(client, unserved_job, make_job):
+    running = make_job("running", queue="emails")
     client.force_login(User.objects.create_superuser("root"))
     page = client.get(DASHBOARD_URL).content.decode()
     assert "Queue reports: unserved" in page
     assert f'href="{reverse("admin:django_pgqueue_job_changelist")}?queue=reports"' in page
     assert "10 attempts failed in the last hour" in page
     assert "worker-one" in page
+    assert f'href="{reverse("admin:django_pgqueue_job_change", args=[running.pk])}"' in page
 
 
 @pytest.mark.slow

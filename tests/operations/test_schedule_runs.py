@@ -152,6 +152,16 @@ def test_backfill_neither_suppresses_nor_duplicates_an_occurrence() -> None:
     assert find_violations() == {}
 
 
+def test_backfill_refuses_a_future_time() -> None:
+    create_schedule()
+    at = MARCH.replace(year=2200)
+    with pytest.raises(ValueError, match="must not be in the future"):
+        operations.run_schedule("s", scheduled_for=at)
+    with pytest.raises(CommandError, match="must not be in the future"):
+        run_command("schedules", "run", "s", "--scheduled-for", at.isoformat())
+    assert not Job.objects.exists()
+
+
 def test_run_that_meets_a_unique_key_is_skipped() -> None:
     create_schedule(task=only.module_path, catch_up="all")
     make_due(minutes=1)
