@@ -29,7 +29,7 @@ def test_invalid_object_id_returns_404(page: str, superuser_client: Client) -> N
 
 def test_action_and_download_urls_return_404_for_invalid_id(superuser_client: Client) -> None:
     for invalid_value in INVALID_INTEGER_IDS:
-        buttons = [f"job/{invalid_value}/{button_name}/" for button_name in actions.JOB_ACTIONS]
+        buttons = [f"job/{invalid_value}/{action.name}/" for action in actions.JOB_ACTIONS]
         for url in (*buttons, f"schedule/{invalid_value}/run/"):
             assert superuser_client.post(BASE + url).status_code == 404, url[:100]
         assert superuser_client.get(f"{BASE}job/{invalid_value}/download/payload/").status_code == 404
