@@ -21,7 +21,7 @@ from .db.connections import atomic_with_statement_timeout
 from .db.routing import get_queue_database, iter_queue_databases
 from .monitoring.databases import query_databases
 from .monitoring.demand import fetch_worker_demand_by_queue
-from .operations import Overview, overview
+from .monitoring.overview import Overview, overview
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 PERMISSION = "django_pgqueue.view_job"

@@ -138,7 +138,7 @@ class ScheduleForm(ChangeTrackingModelForm):
             for location, value in iter_argument_values(args, kwargs)
             if isinstance(value, str) and REDACTED in value and (location, value) not in stored
         ]:
-            raise ValidationError(build_placeholder_error(locations).translate())
+            raise ValidationError(str(build_placeholder_error(locations)))
         return {"args": args, "kwargs": kwargs}
 
     def clean(self) -> dict[str, Any]:

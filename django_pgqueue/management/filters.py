@@ -18,9 +18,8 @@ from django.utils.dateparse import parse_datetime
 from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
-from ..operations.base import validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
-from ..operations.transitions import JobOperation, build_cancel_operation, build_reschedule_operation
+from ..operations.transitions import JobOperation, build_cancel_operation
 from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 if TYPE_CHECKING:
@@ -175,15 +174,6 @@ def parse_cancel_operation(options: dict[str, Any]) -> JobOperation:
     """Return the operation that cancels jobs. Unless forced, it stops no running job if `--state` excludes those."""
     has_running = options["state"] is None or State.RUNNING in parse_states(options["state"])
     return build_cancel_operation(force=options["force"], claims="any" if has_running else "none")
-
-
-def parse_reschedule_operation(options: dict[str, Any]) -> JobOperation:
-    """Return the operation that reschedules jobs to `--run-after`, or raise a usage error."""
-    run_after = parse_time("--run-after", options["run_after"])
-    try:
-        return build_reschedule_operation(validate_datetime_or_delay(run_after, name="--run-after"))
-    except ValueError as error:
-        raise usage_error(str(error)) from None
 
 
 def parse_limit_option(options: dict[str, Any], default: int | None = None) -> int | None:

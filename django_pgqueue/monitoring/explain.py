@@ -99,10 +99,9 @@ class JobHistory:
 
     job_id: int
     task: str
-    state: str
     shown_state: str
+    limit_key: str | None
     claims: int
-    enqueued_at: datetime
     at: datetime
     waiting_since: datetime | None
     state_summary: tuple[JobHistoryMessage, ...]
@@ -144,10 +143,9 @@ def get_job_history(
     return JobHistory(
         job_id=job.pk,
         task=job.task,
-        state=job.state,
         shown_state=job.shown_state,
+        limit_key=job.limit_key,
         claims=job.generation,
-        enqueued_at=job.enqueued_at,
         at=job.clock,
         waiting_since=get_job_wait_start_time(records, job.generation + 1)
         if job.state in WAITING_STATES

@@ -376,17 +376,16 @@ def find_queue_problems(
 
 
 def find_hung_job_problems(
-    hung_jobs: Sequence[JobWithAge], stalled_limits: Sequence[StalledConcurrencyLimit]
+    hung_jobs: Sequence[JobWithAge], stalled_limits: Sequence[StalledConcurrencyLimit], *, using: str
 ) -> Iterator[Problem]:
     """Yield a warning for each concurrency limit that hung jobs use up, and for each other hung job."""
-    hint = _("if the job is hung, cancel it and set a timeout; if it is only slow, make it report progress")
     for limit in stalled_limits:
         yield Problem(
             severity=Severity.WARNING,
             kind=STALLED_LIMIT,
             subject=limit.key,
             text=describe_stalled_limit(limit),
-            hint=hint,
+            hint=_suggest_fix_for_hung_job(limit.longest_running, using),
             job_id=limit.longest_running.job_id,
         )
     reported_ids = {limit.longest_running.job_id for limit in stalled_limits}
@@ -398,7 +397,7 @@ def find_hung_job_problems(
                 kind=LONG_RUNNING,
                 subject=job.queue,
                 text=text % {"job": job.job_id, "task": job.task, "time": format_duration(job.age)},
-                hint=hint,
+                hint=_suggest_fix_for_hung_job(job, using),
                 job_id=job.job_id,
             )
 
@@ -610,6 +609,13 @@ def _suggest_fix_for_queue(queue: QueueOverview, using: str) -> str:
     return _("start a worker: %(command)s") % {
         "command": format_command(f"runworker --queue-name {quote(queue.name)}", using)
     }
+
+
+def _suggest_fix_for_hung_job(job: JobWithAge, using: str) -> str:
+    return _(
+        "if the job is hung, run %(command)s, retry the job once it has stopped, and set a timeout;"
+        " if it is only slow, make it report progress"
+    ) % {"command": format_command(f"pgqueue jobs cancel {job.job_id} --force", using)}
 
 
 def _get_snapshot_release_sql(snapshot: OldestDatabaseSnapshot) -> str:

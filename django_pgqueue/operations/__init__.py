@@ -11,17 +11,13 @@ are ignored. A job that is given twice is changed once. All jobs must be in the 
 """
 
 from ..conf import Thresholds
-from ..monitoring.overview import Overview, overview
-from ..monitoring.status import LimitStatus, QueueStatus, WorkerStatus, limit_status, queue_status
+from ..monitoring.overview import overview
+from ..monitoring.status import limit_status, queue_status
 from .base import OperationResult
-from .enqueue import EnqueueResult, can_enqueue_task, enqueue_task
 from .jobs import cancel, delete, move, reschedule, retry, revoke_lease, run_now
 from .limits import clear_limit, set_limit
 from .queues import pause_queue, resume_queue, set_queue_concurrency
 from .schedules import (
-    ScheduleRunStatus,
-    ScheduleStatus,
-    SyncResult,
     disable_schedule,
     enable_schedule,
     run_schedule,
@@ -32,24 +28,14 @@ from .schedules import (
 from .workers import drain_worker, queue_has_worker, worker_status
 
 __all__ = [
-    "EnqueueResult",
-    "LimitStatus",
     "OperationResult",
-    "Overview",
-    "QueueStatus",
-    "ScheduleRunStatus",
-    "ScheduleStatus",
-    "SyncResult",
     "Thresholds",
-    "WorkerStatus",
-    "can_enqueue_task",
     "cancel",
     "clear_limit",
     "delete",
     "disable_schedule",
     "drain_worker",
     "enable_schedule",
-    "enqueue_task",
     "limit_status",
     "move",
     "overview",

@@ -1,4 +1,4 @@
-"""Enqueue a task by hand, for the admin's form and `pgqueue enqueue`.
+"""Enqueue a task by hand, for the admin's form.
 
 The task's path and arguments come from a person, so the path is only looked up, never imported.
 """
@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from django.db import transaction
 from django.db.models import Max
-from django.utils.translation import gettext, gettext_noop
+from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from ..compat import InvalidTask
 from ..constants import MAX_ACTOR, EventKind
-from ..db.routing import use_database
 from ..exceptions import InvalidPayload
 from ..models import Event
 from ..redaction import REDACTED
@@ -36,15 +34,7 @@ if TYPE_CHECKING:
 
 
 class CannotEnqueue(ValueError):
-    """The reason why a job cannot be enqueued by hand. `str()` gives it in English."""
-
-    def __init__(self, template: str, /, **values: object) -> None:
-        super().__init__(template % values)
-        self.template, self.values = template, values
-
-    def translate(self) -> str:
-        """Return the reason in the active language."""
-        return gettext(self.template) % self.values
+    """The reason why a job cannot be enqueued by hand, in the active language."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,47 +43,24 @@ class EnqueueResult:
 
     Attributes:
         job_id: The ID of the new job, or of the job that already held the unique key.
-        task: The task's current path.
         database: The alias of the job's database.
         outcome: `"enqueued"` for a new job, `"duplicate"` if the existing job kept its arguments, or `"replaced"`
             if it received the new ones.
     """
 
     job_id: int
-    task: str
     database: str
     outcome: Literal["enqueued", "duplicate", "replaced"]
 
 
 @sensitive_variables()
 def enqueue_task(
-    path: str,
-    /,
-    args: Sequence[Any] = (),
-    kwargs: Mapping[str, Any] | None = None,
-    *,
-    by: str = "",
-    using: str | None = None,
+    path: str, /, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, *, by: str = ""
 ) -> EnqueueResult:
     """Enqueue a discovered task with JSON arguments, and record who did it.
 
     The task's options, limits, unique key and middleware apply as they do to its own `enqueue()`.
-
-    Args:
-        path: The task's dotted path, or one of its aliases.
-        args: The positional arguments, which can contain only JSON types.
-        kwargs: The keyword arguments, which can contain only JSON types.
-        by: The name to record in `Event.actor`.
-        using: The database alias. Defaults to the database of the task's backend.
-
-    Returns:
-        The job's ID, and whether the job is new.
-
-    Raises:
-        ValueError: If the task is unknown or has sensitive arguments, or the arguments are invalid.
-
-    Example:
-        `operations.enqueue_task("shop.tasks.send_receipt", kwargs={"order_id": 42}, by="anna")`
+    Raise CannotEnqueue if the task is refused or the arguments are invalid.
     """
     task = find_task_to_enqueue(path)
     try:
@@ -102,20 +69,16 @@ def enqueue_task(
         if locations := [name for name, value in values if isinstance(value, str) and REDACTED in value]:
             raise build_placeholder_error(locations)
         check_task_arguments(task, args, kwargs)
-        with use_database(using) if using else nullcontext():
-            return _enqueue_and_record(task, args, kwargs, by=by, using=using)
+        return _enqueue_and_record(task, args, kwargs, by=by)
     except (InvalidPayload, InvalidTask, TypeError) as error:
-        raise CannotEnqueue(
-            gettext_noop("The job was not enqueued: %(error)s."), error=str(error).removesuffix(".")
-        ) from error
+        message = _("The job was not enqueued: %(error)s.") % {"error": str(error).removesuffix(".")}
+        raise CannotEnqueue(message) from error
 
 
 def _enqueue_and_record(
-    task: PgTask[..., Any], args: list[Any], kwargs: dict[str, Any], *, by: str, using: str | None
+    task: PgTask[..., Any], args: list[Any], kwargs: dict[str, Any], *, by: str
 ) -> EnqueueResult:
     database = cast("PgQueueBackend", task.get_backend()).database
-    if using and using != database:
-        raise InvalidTask(f"{task.name} stores its jobs in the database {database!r}, not in {using!r}")
     events = Event.objects.using(database)
     with transaction.atomic(using=database):
         last_event_id = events.aggregate(id=Max("pk", default=0))["id"]
@@ -128,19 +91,11 @@ def _enqueue_and_record(
         if outcome != "duplicate":
             actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
             events.create(job_id=job_id, generation=result.attempts, kind=EventKind.ENQUEUED, actor=actor)
-    return EnqueueResult(job_id=job_id, task=task.module_path, database=database, outcome=outcome)
+    return EnqueueResult(job_id=job_id, database=database, outcome=outcome)
 
 
 def can_enqueue_task(path: str, /) -> bool:
-    """Return whether `enqueue_task()` accepts a task. This runs no query, so a page can call it for each row.
-
-    Args:
-        path: The task's dotted path, or one of its aliases.
-
-    Returns:
-        False if the task is unknown, has sensitive arguments, belongs to an integration, has no workers, or is
-        periodic and takes a context.
-    """
+    """Return whether `enqueue_task()` accepts a task. This runs no query, so a page can call it for each row."""
     return _get_enqueue_refusal(path) is None
 
 
@@ -148,37 +103,32 @@ def _get_enqueue_refusal(path: str) -> CannotEnqueue | None:
     """Return the reason why a task cannot be enqueued by hand, or None if it can."""
     task = find_discovered_task(path)
     if ":" in path:
-        template = gettext_noop(
+        template = _(
             "%(task)s belongs to an integration, so it cannot be enqueued here. Use that integration's own tools."
         )
     elif task is None:
-        template = gettext_noop(
-            "%(task)s cannot be enqueued here, because this process has not discovered such a task."
-        )
+        template = _("%(task)s cannot be enqueued here, because this process has not discovered such a task.")
     elif not (isinstance(task, PgTask) and getattr(task.get_backend(), "has_workers", False)):
-        template = gettext_noop("%(task)s cannot be enqueued here, because its backend is not this queue.")
+        template = _("%(task)s cannot be enqueued here, because its backend is not this queue.")
     elif task.sensitive_arguments:
-        template = gettext_noop(
+        template = _(
             "%(task)s has sensitive arguments, so it cannot be enqueued here. Enqueue it from your code."
         )
     elif task.takes_context and task.schedule:
-        template = gettext_noop(
+        template = _(
             "%(task)s is periodic, and its context would have no scheduled time. Run its schedule now instead."
         )
     else:
         return None
-    return CannotEnqueue(template, task=path[:200])
+    return CannotEnqueue(template % {"task": path[:200]})
 
 
 def find_task_to_enqueue(path: str) -> PgTask[..., Any]:
     """Return the task with this path. Raise CannotEnqueue, suggesting similar paths, if it cannot be enqueued."""
     task = find_discovered_task(path)
     if task is None and ":" not in path and (matches := _find_similar_paths(path[:200])):
-        raise CannotEnqueue(
-            gettext_noop("There is no task %(task)s. Did you mean %(matches)s?"),
-            task=path[:200],
-            matches=", ".join(matches),
-        )
+        template = _("There is no task %(task)s. Did you mean %(matches)s?")
+        raise CannotEnqueue(template % {"task": path[:200], "matches": ", ".join(matches)})
     if refusal := _get_enqueue_refusal(path):
         raise refusal
     assert isinstance(task, PgTask)  # Any other task is refused.
@@ -197,13 +147,11 @@ def parse_json_arguments(text: str, expected: type[list[Any] | dict[str, Any]]) 
     try:
         value = json.loads(text, object_pairs_hook=_build_json_object) if text.strip() else expected()
     except (ValueError, RecursionError) as error:
-        raise CannotEnqueue(gettext_noop("This is not valid JSON: %(error)s."), error=error) from None
+        raise CannotEnqueue(_("This is not valid JSON: %(error)s.") % {"error": error}) from None
     if not isinstance(value, expected):
-        raise CannotEnqueue(
-            gettext_noop("Expected JSON such as %(example)s, got %(text)s."),
-            example='[42, "text"]' if expected is list else '{"order_id": 42}',
-            text=text.strip()[:50],
-        )
+        example = '[42, "text"]' if expected is list else '{"order_id": 42}'
+        template = _("Expected JSON such as %(example)s, got %(text)s.")
+        raise CannotEnqueue(template % {"example": example, "text": text.strip()[:50]})
     return value
 
 
@@ -233,5 +181,5 @@ def _iter_values(location: str, value: Any) -> Iterator[tuple[str, Any]]:
 def build_placeholder_error(locations: Sequence[str]) -> CannotEnqueue:
     """Return the error for arguments that still contain the text that hid their values."""
     return CannotEnqueue(
-        gettext_noop("Redacted values must be typed again: %(names)s."), names=", ".join(locations)[:500]
+        _("Redacted values must be typed again: %(names)s.") % {"names": ", ".join(locations)[:500]}
     )

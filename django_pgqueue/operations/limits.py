@@ -1,6 +1,6 @@
 """Public operations that override the concurrency and rate limits declared by tasks.
 
-A limit is identified by its key, as shown by `pgqueue limits list` and the admin. A task's own key is
+A limit is identified by its key, as shown by `pgqueue jobs explain` and the admin. A task's own key is
 prefixed with the task path, as in `shop.tasks.send:tenant-42`. A key shared between tasks has no prefix.
 """
 
@@ -32,7 +32,7 @@ def set_limit(
     Jobs that are already ready or running are not affected.
 
     Args:
-        key: The limit key, as shown by `pgqueue limits list`.
+        key: The limit key, as shown by `pgqueue jobs explain`.
         concurrency: The maximum number of ready or running jobs. With 0, no more jobs are unblocked. `None`
             keeps the current value.
         rate: The new rate limit. `None` keeps the current value.
@@ -45,7 +45,7 @@ def set_limit(
     Example:
         `operations.set_limit("shop.tasks.send:tenant-42", concurrency=2)`
     """
-    validate_limit_key(key)
+    _validate_limit_key(key)
     if concurrency is None and rate is None:
         raise ValueError(
             "Specify concurrency, rate, or both. To remove a limit's overrides, use clear_limit(key)."
@@ -72,7 +72,7 @@ def clear_limit(key: str, /, *, by: str = "", using: str | None = None) -> bool:
     """Remove a limit's overrides, so that the limit declared by its tasks applies again.
 
     Args:
-        key: The limit key, as shown by `pgqueue limits list`.
+        key: The limit key, as shown by `pgqueue jobs explain`.
         by: The name to record in `LimitState.set_by`.
         using: The database alias. Defaults to the queue's database.
 
@@ -103,7 +103,7 @@ def save_limit_overrides(key: str, changes: dict[str, Any], *, by: str, using: s
     notify_workers_after_commit(State.BLOCKED, using=using, key=key)
 
 
-def validate_limit_key(key: object) -> None:
+def _validate_limit_key(key: object) -> None:
     """Raise `TypeError` or `ValueError` unless `key` is a valid limit key."""
     if not isinstance(key, str) or not key:
         raise TypeError(f"The limit key must be a non-empty string, got {key!r:.100}.")

@@ -81,5 +81,5 @@ def describe_worker_shutdown_request(worker: WorkerStatus) -> str:
 
 def _build_unknown_worker_error(worker_id: object) -> ValueError:
     return ValueError(
-        f"There is no worker {worker_id!r:.210}. It may have exited. See `manage.py pgqueue workers list`."
+        f"There is no worker {worker_id!r:.210}. It may have exited. operations.worker_status() lists the workers."
     )

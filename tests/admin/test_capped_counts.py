@@ -94,11 +94,12 @@ def test_pages_commands_and_metrics_show_exact_counts_beyond_the_cap(superuser_c
         assert f" {text} blocked" in read_page(superuser_client, f"taskstats/task/?task={name}")
         assert f"{name} busy 0 {text} " in read_page(superuser_client, "limitstate/")
         assert f"{name} unserved 0 0 {text} 0" in run_command("status")
-        assert f" {text} {name}" in run_command("queues", "list")
-        assert f" {text} {name}" in run_command("tasks")
-        assert f" {text} concurrency 1 {name}" in run_command("limits", "list")
-    for command in (["tasks"], ["queues", "list"], ["limits", "list"]):
-        assert {row["blocked"] for row in json.loads(run_command(*command, "--json"))} - {0} == {1200, 3}
+    queues = json.loads(run_command("status", "--json"))["queues"]
+    for counted in (
+        [queue["blocked"] for queue in queues],
+        [limit.blocked for limit in operations.limit_status(["large", "small"])],
+    ):
+        assert set(counted) - {0} == {1200, 3}
     metrics, _type = render_metrics(QueueMetrics(operations.overview(), {}), accept="")
     assert b'pgqueue_jobs{queue="large",state="blocked"} 1200.0' in metrics
     assert b"pgqueue_count_timed_out 0.0" in metrics
@@ -220,8 +221,6 @@ def test_true_numbers_are_shown_among_a_million_jobs(
     with connection.cursor() as cursor:
         cursor.execute(INSERT_MILLION_JOBS)
     assert "default unserved 30,000 0 0 0 0 4,850 " in run_command("status", "--timeout=300")
-    assert " 30,000 0 0 0 default" in run_command("queues", "list")
-    assert " 30,000 shop.common" in run_command("tasks")
     for path, *expected in (
         ("", "Ready 30,000", "Failed 4,850", "default unserved 30,000 0 0 0 4,850"),
         ("queue/", "30,000 0 0 0"),

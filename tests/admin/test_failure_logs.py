@@ -1,7 +1,6 @@
 """The admin and `pgqueue jobs explain` show the log lines of failed attempts."""
 
 import io
-import json
 from collections.abc import Callable
 
 import pytest
@@ -54,4 +53,3 @@ def test_explain_prints_lines_with_the_tracebacks(failure: Failure) -> None:
 
     assert "<b>line" not in explain()
     assert "    Log:\n      second <b>line\n      \\x1b[2K\n" in explain("-v2")
-    assert failure.log in [entry["log"] for entry in json.loads(explain("--json"))["timeline"]]

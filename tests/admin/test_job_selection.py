@@ -155,10 +155,7 @@ def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: 
         assert find(superuser_client, secret) == find(superuser_client, guess) == []
     with pytest.raises(CommandError, match="No job"):
         run_command("explain", url)
-    assert (
-        "hunter2"
-        not in run_command("explain", str(job.pk))[0] + run_command("explain", str(job.pk), "--json")[0]
-    )
+    assert "hunter2" not in run_command("explain", str(job.pk))[0]
 
 
 def test_no_filter_matches_a_value_that_the_project_redacts(

@@ -65,8 +65,7 @@ def test_confirmation_of_a_failure_group_groups_digits(superuser_client, failed_
 def test_commands_group_digits(failed_job):
     for command, text in {
         "status": "FAILURES IN THE LAST HOUR  1,200",
-        "tasks": "7,654,321",
-        "queues list": "3,000",
+        "queues resume default": "3,000",
         "jobs list --state failed": "1,500/1,500",
         f"jobs explain {failed_job.pk}": "attempt 1,500",
         "jobs retry --all --dry-run": "1,200 jobs",

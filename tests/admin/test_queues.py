@@ -146,9 +146,9 @@ def test_extreme_datetimes_render_despite_time_zone_overflow(
     with timezone.override(zone):
         for page in (QUEUES, f"{QUEUES}emails/change/", f"/admin/django_pgqueue/job/{job.pk}/change/"):
             assert superuser_client.get(page).status_code == 200
-        for subcommand in ("queues", "jobs"):
+        for command in ("jobs list", "queues pause emails --until 9999-12-30T00:00Z"):
             out = StringIO()
-            call_command("pgqueue", subcommand, "list", stdout=out)
+            call_command("pgqueue", *command.split(), stdout=out)
             assert "emails" in out.getvalue()
 
 

@@ -87,7 +87,6 @@ def test_parent_and_child_name_each_other(superuser_client: Client) -> None:
     assert f"Enqueued jobs {child} ready shop.second" in read_page(superuser_client, parent)
     assert f"Enqueued by job {parent} (ready) shop.first\n" in run_command("explain", child)
     assert f"Enqueued job {child} (ready) shop.second\n" in run_command("explain", parent)
-    assert json.loads(run_command("explain", child, "--json"))["parent_job"] == parent
     Job.objects.filter(pk=parent).delete()
     assert f"Enqueued by {parent} (deleted)" in read_page(superuser_client, child)
 

@@ -24,13 +24,14 @@ MakeJob = Callable[..., Job]
 
 
 @pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
 def test_queue_has_the_same_state_everywhere(superuser_client: Client) -> None:
     incident.create_incident()
     out = StringIO()
-    call_command("pgqueue", "queues", "list", "--json", stdout=out)
+    call_command("pgqueue", "status", "--json", "--timeout=60", stdout=out)
     states = {queue.name: queue.health for queue in operations.overview().queues}
     assert {"unserved", "behind", "stuck"} <= {*states.values()}
-    assert {row["name"]: row["health"] for row in json.loads(out.getvalue())} == states
+    assert {row["name"]: row["health"] for row in json.loads(out.getvalue())["queues"]} == states
     for name, state in states.items():
         for page in ("", "queue/", f"queue/{quote(name)}/change/"):
             assert f"{name} {state}" in get_page_text(superuser_client.get(BASE + page)), page

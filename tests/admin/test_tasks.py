@@ -1,13 +1,10 @@
 """Tests for the Tasks page, the dashboard's top tasks, the jobs' durations and the order of the limits."""
 
-import json
 from collections.abc import Callable
 from datetime import timedelta
-from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connection
 from django.test import Client
 from django.utils import timezone
@@ -42,11 +39,6 @@ def test_page_names_slower_task_and_task_with_most_worker_time(superuser_client:
     assert "Other tasks 10 0%" in text
 
 
-def get_command_output(name: str) -> str:
-    call_command("pgqueue", name, stdout=(out := StringIO()))
-    return " ".join(out.getvalue().split())
-
-
 def test_percentiles_are_marked_as_estimates_beside_the_exact_mean(superuser_client: Client) -> None:
     record_attempts(SLOW, [1], seconds=2, claimed=10)
     for url in (TASKS, SLOW_PAGE, APP):
@@ -56,7 +48,6 @@ def test_percentiles_are_marked_as_estimates_beside_the_exact_mean(superuser_cli
         superuser_client.get(SLOW_PAGE)
     )
     assert "2.0 s (~1.5 s, ~1.9 s)" in get_page_text(superuser_client.get(f"{APP}queue/default/change/"))
-    assert "2.0 s ~1.5 s ~1.9 s" in get_command_output("tasks")
 
 
 def test_failing_task_stands_out_among_busier_healthy_tasks(superuser_client: Client) -> None:
@@ -69,7 +60,6 @@ def test_failing_task_stands_out_among_busier_healthy_tasks(superuser_client: Cl
     for url in (TASKS, APP):
         html = superuser_client.get(url).content.decode()
         assert 'pgqueue-critical">42%' in html and 'pgqueue-critical">1.0%' not in html
-    assert get_command_output("tasks").endswith(f"Failing: 42% of attempts: {SLOW}")
 
 
 @pytest.mark.slow
@@ -174,12 +164,8 @@ def test_job_list_shows_duration_of_last_attempt(
 
 
 def list_limit_keys(client: Client) -> list[str]:
-    """Return the first three limits of the admin, after checking that the command lists the same."""
-    out = StringIO()
-    call_command("pgqueue", "limits", "list", "--json", "--limit=3", stdout=out)
-    keys = [limit.key for limit in client.get(f"{APP}limitstate/").context["cl"].result_list[:3]]
-    assert [limit["key"] for limit in json.loads(out.getvalue())] == keys
-    return keys
+    """Return the first three limits of the admin."""
+    return [limit.key for limit in client.get(f"{APP}limitstate/").context["cl"].result_list[:3]]
 
 
 def test_limit_with_most_blocked_jobs_comes_first_among_many_limits(

@@ -1,9 +1,6 @@
 """Tests for enqueueing by hand when the queue has several databases."""
 
-from io import StringIO
-
 import pytest
-from django.core.management import CommandError, call_command
 
 from django_pgqueue.models import Event, Job
 from testproject.shop.tasks import echo
@@ -33,14 +30,4 @@ def test_form_redirects_to_the_database_of_the_task_backend(admin_client, settin
         f"{JOBS}enqueue/?task={echo.module_path}&database=default", {"args": '["a"]'}
     )
     assert response.url.endswith("/change/?database=other")
-    assert count_rows(Job) == count_rows(Event) == [0, 1]
-    with pytest.raises(CommandError, match="stores its jobs in the database 'other'"):
-        call_command("pgqueue", "enqueue", echo.module_path, '--args=["a"]', "--database=default")
-
-
-def test_command_requires_and_uses_the_database():
-    command = ("pgqueue", "enqueue", echo.module_path, '--args=["a"]')
-    with pytest.raises(CommandError, match="--database is required"):
-        call_command(*command)
-    call_command(*command, "--database=other", stdout=StringIO())
     assert count_rows(Job) == count_rows(Event) == [0, 1]

@@ -90,7 +90,6 @@ def test_no_page_search_or_command_reveals_a_reset_link(
         "jobs list",
         "jobs list --json",
         f"jobs explain {job_id} -v 2",
-        f"jobs explain {job_id} --json",
     ):
         call_command("pgqueue", *command.split(), stdout=output)
     log = get_log_without_email_errors(caplog)

@@ -16,7 +16,7 @@ from django_pgqueue.management.base import BrokenPipeSafeCommand
 from tests.support.harness import MANAGE
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
-COMMANDS = ["runworker", "pgqueue prune", "pgqueue tasks"]
+COMMANDS = ["runworker", "pgqueue prune", "pgqueue jobs list"]
 
 
 class UnknownAliasRouter:
@@ -71,7 +71,7 @@ def test_missing_backend_is_usage_error(command: str, tasks: dict[str, Any] | No
 
 def test_unknown_database_alias_is_usage_error() -> None:
     with pytest.raises(CommandError, match=r"no alias 'gone' in DATABASES \(default, other\)") as excinfo:
-        call_command("pgqueue", "tasks", database="gone")
+        call_command("pgqueue", "jobs", "list", database="gone")
     assert excinfo.value.returncode == 2
 
 

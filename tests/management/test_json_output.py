@@ -13,17 +13,12 @@ from django.core.management import call_command
 from django.db.models.functions import Now
 from django.utils.text import slugify
 
-from django_pgqueue import operations, task
-from django_pgqueue.models import Failure, Rejection, Schedule, Worker
+from django_pgqueue.models import Failure, Worker
 from tests.project.docs.blocks import ROOT
 from tests.support.tools import new_job
 
 PAGE = (ROOT / "docs/reference/json-output.md").read_text()
 SECTIONS = {slugify(text.partition("\n")[0]): text for text in re.split(r"\n#+ ", PAGE)}
-
-
-@task
-def noop() -> None: ...
 
 
 def iter_documented_paths(anchor: str) -> Iterator[str]:
@@ -48,29 +43,12 @@ def iter_printed_paths(value: Any) -> Iterator[str]:
 
 @pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
-def test_commands_print_exactly_the_documented_keys(settings: Any) -> None:
-    backend = settings.TASKS["default"]
-    settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
-    path = noop.module_path
+def test_commands_print_exactly_the_documented_keys() -> None:
     job_id = new_job(state="failed", generation=1, worker_ids=["w"], finished_at=Now())
-    Failure.objects.create(job_id=job_id, generation=1, kind="error", task=path)
-    Rejection.objects.create(job_id=job_id, generation=1, action="complete", verdict="superseded", worker="w")
-    new_job(state="blocked", limit_key="key", limit_concurrency=1)
+    Failure.objects.create(job_id=job_id, generation=1, kind="error", task="shop.tasks.send")
+    new_job()  # No worker serves its queue, which is a problem.
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=["emails"])
-    Schedule.objects.create(name="nightly", task=path, rule="0 3 * * *", time_zone="UTC")
-    operations.run_schedule("nightly")
-    arguments = {
-        "status": ["--timeout", "60"],
-        "queues list": [],
-        "workers list": [],
-        "jobs list": ["--payload"],
-        "jobs explain": [str(job_id)],
-        "enqueue": [path],
-        "tasks": [],
-        "limits list": [],
-        "schedules list": [],
-        "schedules runs": ["nightly"],
-    }
+    arguments = {"status": ["--timeout", "60"], "jobs list": ["--payload"]}
     assert re.findall(r"^## `(.*)`", PAGE, re.MULTILINE) == list(arguments)
     for command, args in arguments.items():
         out = StringIO()

@@ -61,7 +61,6 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
     new_job(queue="news", task=task, state="blocked", limit_key="key", limit_concurrency=1)
     new_job(task=task, state="running", lease_until=Now(), cancel_requested_at=Now(), generation=1)
     operations.pause_queue("letters", until=timedelta(hours=1), by=anna)
-    operations.set_limit("other", concurrency=2, by=anna)
     failed = Job.objects.get(pk=new_job(task=task, state="failed"))
     Failure.objects.bulk_create(
         Failure(job=failed, generation=1, kind="error", task=task, exception_class="Gone") for _ in range(70)
@@ -94,10 +93,8 @@ def sample_rows(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None
         "pgqueue status --timeout 60",
         "pgqueue health --timeout 60",
         "pgqueue jobs list",
-        "pgqueue limits list",
-        "pgqueue queues list",
+        "pgqueue queues pause letters",
         "pgqueue schedules list",
-        "pgqueue workers list",
     ],
 )
 def test_command_output_is_not_translated(args: str, sample_rows: None) -> None:

@@ -50,11 +50,11 @@ def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status
     assert [name for name in SUBCOMMANDS if name not in output] == []
 
 
-@pytest.mark.parametrize("name", ["jobs", "limits", "queues", "schedules", "workers"])
+@pytest.mark.parametrize("name", ["jobs", "queues", "schedules"])
 def test_subcommand_without_action_lists_its_actions(name: str, capsys: Any) -> None:
     assert run_from_command_line(name) == 2
     actions = [parser.prog.split()[-1] for parser in get_parsers(name)[1:]]
-    assert "list" in actions
+    assert len(actions) > 1
     assert ",".join(actions) in capsys.readouterr().err
 
 
@@ -89,8 +89,8 @@ def test_call_command_accepts_keyword_options() -> None:
     call_command("pgqueue", "jobs", "retry", job_id, by="anna", stdout=out)
     assert out.getvalue().startswith("1 job changed")
     assert Event.objects.get().actor == "anna"
-    call_command("pgqueue", "jobs", "reschedule", queue_name="default", run_after="2h", stdout=out)
-    assert Job.objects.get().state == "scheduled"
+    call_command("pgqueue", "jobs", "move", queue_name="default", to_priority=5, stdout=out)
+    assert Job.objects.get().priority == 5
     with pytest.raises(CommandError, match="--concurrency must be between"):
         call_command("pgqueue", "runworker", concurrency=0)
 

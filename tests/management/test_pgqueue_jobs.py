@@ -12,9 +12,11 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.utils import timezone
 
+from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
 from testproject import consumer
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
+from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -156,16 +158,9 @@ def test_dry_run_lists_jobs_without_changing_them() -> None:
     assert Job.objects.ready().count() == 2
 
 
-def test_subcommands_can_reschedule_job_and_revoke_its_lease() -> None:
-    job_id = new_job(max_attempts=2)
-    run_command("reschedule", "--run-after", "2h", str(job_id))
-    assert row(job_id).run_after > timezone.now() + timedelta(minutes=110)
-    run_command("reschedule", "--run-after", "2200-01-31T08:00", "--queue-name", "default")
-    assert row(job_id).run_after.year == 2200
-    run_command("run-now", "--all")
-    claim_one()
-    run_command("revoke-lease", str(job_id))
-    assert (row(job_id).state, row(job_id).attempts) == ("ready", 1)
+def test_run_now_makes_scheduled_jobs_ready() -> None:
+    new_job(state="scheduled", run_after=timezone.now() + timedelta(hours=2))
+    assert run_command("run-now", "--all") == "1 job changed (1 ready)\n"
 
 
 def test_move_updates_job_and_warns_if_queue_has_no_worker() -> None:
@@ -205,10 +200,6 @@ def test_move_updates_job_and_warns_if_queue_has_no_worker() -> None:
         (
             ["cancel", "--queue-name", "default", "--older-than", ""],
             "--older-than must be a duration such as",
-        ),
-        (
-            ["reschedule", "--all", "--run-after", "2030-02-31T08:00"],
-            "--run-after must be a valid date and time",
         ),
     ],
 )
@@ -299,10 +290,46 @@ def test_explain_prints_summary_then_timeline() -> None:
     assert cause.startswith("Ran twice: the lease of generation 1 expired at ")
     assert outcome.startswith("Done at ")
     assert any(line.endswith("Claimed as generation 2  box-2") for line in timeline)
-    data = json.loads(run_command("explain", str(job_id), "--json"))
-    assert [attempt["outcome"] for attempt in data["attempts"]] == ["lost", "done"]
-    assert data["summary"] == [outcome, cause]
-    assert len(data["timeline"]) == 6
+    assert len([line for line in timeline if not line.startswith(" ")]) == 6
+
+
+@task(concurrency=1)
+def rebuild(tenant: int) -> None: ...
+
+
+@task(limit="tenant-{tenant}", concurrency=1)
+def export(tenant: int) -> None: ...
+
+
+@task(limit="tenant-{tenant}", rate=Rate(1, per=timedelta(hours=1)))
+def notify(tenant: int) -> None: ...
+
+
+@task(limit=Limit("payments", concurrency=1))
+def charge(tenant: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("limited", "key"),
+    [
+        (rebuild, f"{__name__}.rebuild"),
+        (export, f"{__name__}.export:tenant-7"),
+        (notify, f"{__name__}.notify:tenant-7"),
+        (charge, "payments"),
+    ],
+)
+def test_explain_shows_the_key_that_overrides_a_limit(limited: Any, key: str) -> None:
+    first = limited.enqueue(7)
+    assert key in run_command("explain", first.id).splitlines()[1]
+    run_worker()
+    assert row(int(first.id)).state == "done"
+    operations.set_limit(key, concurrency=0)
+    second = limited.enqueue(7)
+    run_worker()
+    assert f"concurrency limit {key} is reached" in run_command("explain", second.id)
+    for result in (first, second):
+        assert f"Limit key: {key}" in run_command("explain", result.id).splitlines()
+    assert "Limit key" not in run_command("explain", str(new_job()))
 
 
 def test_explain_shows_tracebacks_at_verbosity_2() -> None:

@@ -135,9 +135,7 @@ def test_retrying_a_job_in_backoff_suggests_run_now(options: tuple[str, ...]) ->
         assert "run-now" not in run_command("retry", selection, *options)[1]
 
 
-@pytest.mark.parametrize(
-    "action", ["cancel", "move --to-priority 1", "reschedule --run-after 1h", "run-now", "revoke-lease"]
-)
+@pytest.mark.parametrize("action", ["cancel", "move --to-priority 1", "run-now"])
 def test_finished_within_is_refused_by_actions_on_unfinished_jobs(action: str) -> None:
     assert run_command(*action.split(), "--finished-within", "2h")[0] == 2
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from io import StringIO
 
@@ -24,7 +23,7 @@ def run_command(*args: str) -> str:
 
 
 @pytest.mark.essential
-def test_queue_can_be_paused_resumed_and_limited() -> None:
+def test_queue_can_be_paused_and_resumed() -> None:
     new_jobs(2, queue="emails")
     new_job(queue="reports", state="scheduled")
     output = run_command("pause", "emails", "reports", "--until", "2h", "--by", "anna").splitlines()
@@ -42,29 +41,10 @@ def test_queue_can_be_paused_resumed_and_limited() -> None:
         == 2
     )
     assert "paused" not in run_command("resume", "reports")
-    assert run_command("limit", "reports", "3").splitlines()[1].split() == [
-        "0",
-        "0",
-        "1",
-        "0",
-        "3",
-        "reports",
-        "unserved",
-    ]
-    data = {item["name"]: item for item in json.loads(run_command("list", "--json"))}
-    assert (data["emails"]["is_paused"], data["emails"]["ready"]) == (True, 2)
-    assert (data["reports"]["is_paused"], data["reports"]["concurrency"]) == (False, 3)
-    assert run_command("limit", "reports", "none").splitlines()[1].split() == [
-        "0",
-        "0",
-        "1",
-        "0",
-        "reports",
-        "unserved",
-    ]
+    assert [queue.is_paused for queue in operations.queue_status(["emails", "reports"])] == [True, False]
 
 
-@pytest.mark.parametrize("args", ["pause emails emials", "resume emials", "limit emials 3"])
+@pytest.mark.parametrize("args", ["pause emails emials", "resume emials"])
 def test_unknown_queue_requires_force(args: str) -> None:
     new_job(queue="emails")
     with pytest.raises(
@@ -82,7 +62,7 @@ def test_queue_that_was_paused_with_force_can_be_resumed_without_it() -> None:
 
 
 def test_resume_warns_about_global_pause() -> None:
-    run_command("pause", "*")
+    assert run_command("pause", "*").splitlines()[1].split()[:2] == ["*", "paused:"]
     assert "Queue 'default' is still paused because all queues are paused." in run_command(
         "resume", "default"
     )
@@ -94,8 +74,7 @@ def test_resume_warns_about_global_pause() -> None:
     [
         (["pause", "mail*"], "no wildcards"),
         (["pause", "emails", "--until", "soon"], "--until must be a duration"),
-        (["limit", "emails", "0"], "N must be between 1 and"),
-        (["limit", "*", "2"], "for one queue"),
+        (["pause", "emails", "--until", "2030-02-31T08:00"], "--until must be a valid date and time"),
     ],
 )
 def test_invalid_argument_is_usage_error(args: list[str], message: str) -> None:

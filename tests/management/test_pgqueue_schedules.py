@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from io import StringIO
 from typing import Any
 
@@ -68,28 +67,13 @@ def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
     assert error == r"error: the\nreason"
 
 
-def test_list_prints_json_without_task_arguments() -> None:
-    create_schedule()
-    create_schedule("other", enabled=False)
-    (data,) = json.loads(run_command("list", "nightly", "--json"))
-    assert (data["name"], data["enabled"], data["rule"], len(data["occurrences"])) == (
-        "nightly",
-        True,
-        "0 3 * * *",
-        5,
-    )
-    assert "arguments" not in data
-    assert len(json.loads(run_command("list", "--json"))) == 2
-
-
 @pytest.mark.essential
-def test_schedule_can_be_disabled_enabled_and_run_by_name() -> None:
-    create_schedule()
-    assert run_command("disable", "nightly").splitlines()[0] == "nightly: disabled"
+def test_disabled_schedule_can_be_run_by_name() -> None:
+    create_schedule(enabled=False)
+    assert run_command("list", "nightly").splitlines()[0] == "nightly: disabled"
     assert run_command("run", "nightly", "--by", "anna") == f"Enqueued job {Job.objects.get().pk}.\n"
     assert Event.objects.get().actor == "anna"
     assert "last job: " in run_command("list", "nightly")
-    assert run_command("enable", "nightly").splitlines()[0] == "nightly: enabled"
     create_schedule("only", task=f"{__name__}.unique_task")
     run_command("run", "only")
     assert "already has the same unique key" in run_command("run", "only")
@@ -104,7 +88,7 @@ def test_schedule_can_be_selected_by_last_part_of_its_name() -> None:
     with pytest.raises(CommandError, match="There is no schedule 'clean_up'"):
         run_command("run", "clean_up")
     create_schedule("clean_up")
-    assert run_command("disable", "clean_up").startswith("clean_up: disabled")
+    assert run_command("list", "clean_up").startswith("clean_up: enabled")
 
 
 def test_sync_saves_declared_schedules(declared_schedule: None) -> None:

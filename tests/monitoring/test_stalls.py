@@ -108,6 +108,13 @@ def test_stall_is_reported_only_if_it_exceeds_the_configured_threshold(
     assert status == exit_status and text in line
 
 
+@pytest.mark.parametrize("stage", [stage_stalled_limit, stage_long_running_job])
+def test_hint_names_the_command_that_ends_the_hung_job(stage):
+    job_id = stage()
+    (problem,) = operations.overview().problems
+    assert f"manage.py pgqueue jobs cancel {job_id} --force" in problem.hint
+
+
 @pytest.mark.django_db(transaction=True)
 def test_status_and_metrics_show_job_ages_and_failed_jobs():
     job_id = stage_stalled_limit()

@@ -1,11 +1,8 @@
 """Tests for the summary of each task and for the counts of waiting jobs."""
 
-import json
 from datetime import timedelta
-from io import StringIO
 
 import pytest
-from django.core.management import call_command
 from django.db.models.functions import Now
 
 from django_pgqueue.models import Job, JobStats
@@ -21,12 +18,6 @@ def summarize(hours: int = 1) -> dict[str, TaskSummary]:
     backlog = count_backlog_by_task(using="default")
     summaries = summarize_tasks(timedelta(hours=hours), backlog=backlog, using="default")
     return {each.task: each for each in summaries}
-
-
-def run_command(*args: str) -> str:
-    out = StringIO()
-    call_command("pgqueue", *args, stdout=out)
-    return out.getvalue()
 
 
 @pytest.mark.essential
@@ -88,22 +79,10 @@ def test_discovered_tasks_and_waiting_jobs_are_listed_without_statistics() -> No
     assert any(task.startswith("testproject.") for task in tasks)
 
 
-def test_command_names_slower_task_and_prints_full_paths() -> None:
+def test_period_of_a_day_includes_the_earlier_hours() -> None:
     record_slow_deploy()
-    record_attempts("very." * 30 + "long_name", [1], seconds=3000, count=1, done=10**7)
-    record_attempts("", [1], seconds=1)
-    lines = run_command("tasks").splitlines()
-    assert [line.split()[-1] for line in lines[:3]] == ["TASK", BUSY, SLOW]
-    assert lines[3].endswith("very." * 30 + "long_name")
-    assert lines[4].endswith("(other tasks)")
-    assert lines[-1] == f"Slower: 30x, from 0.2 s to 6.0 s: {SLOW}"
-
-
-def test_command_prints_sorted_json() -> None:
-    record_slow_deploy()
-    first = json.loads(run_command("tasks", "--json", "--sort", "recent-change"))[0]
-    assert (first["task"], first["is_slower"], first["previous"]["mean"]) == (SLOW, True, 0.2)
-    assert json.loads(run_command("tasks", "--json", "--period", "day"))[0]["done"] == 118 * 81
+    assert summarize()[SLOW].previous.mean == timedelta(seconds=0.2)
+    assert summarize(hours=24)[BUSY].current.done == 118 * 81
 
 
 def test_snoozes_count_as_attempts_in_the_failure_rate() -> None:

@@ -1,23 +1,25 @@
-"""Tests for `operations.enqueue_task()` and `pgqueue enqueue`."""
+"""Tests for the functions behind the admin's Enqueue form."""
 
 from __future__ import annotations
 
-import json
 import sys
-from io import StringIO
 from typing import Any
 from unittest.mock import patch
 from uuid import UUID
 
 import pytest
-from django.core.management import CommandError, call_command
 from django.db import DatabaseError
 from django.db.models import QuerySet
 from django.utils.functional import SimpleLazyObject
 
 from django_pgqueue import Cron, Middleware, task
 from django_pgqueue.models import Event, Job
-from django_pgqueue.operations import can_enqueue_task, enqueue_task
+from django_pgqueue.operations.enqueue import (
+    CannotEnqueue,
+    can_enqueue_task,
+    enqueue_task,
+    parse_json_arguments,
+)
 from django_pgqueue.serialization import TYPE_TAG
 from django_pgqueue.testing import run_jobs
 
@@ -56,9 +58,8 @@ def debounce(order_id: int, text: str) -> None: ...
 def unlock(vault: str, phrase: str = "") -> None: ...
 
 
-def run_command(*args: str) -> str:
-    call_command("pgqueue", "enqueue", *args, stdout=(out := StringIO()))
-    return out.getvalue()
+def enqueue_json(path: str, args: str = "", kwargs: str = "") -> None:
+    enqueue_task(path, parse_json_arguments(args, list), parse_json_arguments(kwargs, dict))
 
 
 @pytest.mark.essential
@@ -100,7 +101,7 @@ def test_replacement_is_reported_and_recorded() -> None:
         ("os.system", "has not discovered"),
         ("this.s", "has not discovered"),
         (f"{__name__}.LAZY", "has not discovered"),
-        (f"{__name__}.run_command", "has not discovered|Did you mean"),
+        (f"{__name__}.enqueue_json", "has not discovered|Did you mean"),
         ("", "has not discovered"),
         ("export", f"Did you mean .*{__name__}.export"),
         (f"{__name__}.exprot", f"Did you mean .*{__name__}.export"),
@@ -133,42 +134,29 @@ def test_typed_json_cannot_forge_a_type_tag() -> None:
     assert echo.get_result(str(result.job_id)).return_value == value
 
 
-@pytest.mark.essential
-def test_command_enqueues_and_reports_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("LOGNAME", "root-anna")
-    output = run_command(keep.module_path, "--args", f"[{2**70}]", "--kwargs", '{"text": "a"}')
-    job = Job.objects.get()
-    assert (output, job.payload) == (f"Enqueued job {job.pk}.\n", {"args": [2**70], "kwargs": {"text": "a"}})
-    assert Event.objects.get().actor == "root-anna"
-    assert "No new job" in run_command(keep.module_path, "--args", f'[{2**70}, "b"]')
-    assert json.loads(run_command(echo.module_path, "--json", "--by", "bob")) == {
-        "job_id": Event.objects.get(actor="bob").job_id,
-        "task": echo.module_path,
-        "database": "default",
-        "outcome": "enqueued",
-    }
+def test_large_integer_is_stored_exactly() -> None:
+    enqueue_json(keep.module_path, f"[{2**70}]", '{"text": "a"}')
+    assert Job.objects.get().payload == {"args": [2**70], "kwargs": {"text": "a"}}
 
 
 @pytest.mark.parametrize(
-    ("options", "message"),
+    ("fields", "message"),
     [
-        (["--kwargs", "{'value': 1}"], "--kwargs: This is not valid JSON"),
-        (["--kwargs", '{"value": 1, "value": 2}'], "'value' appears twice"),
-        (["--args", "42"], "--args: Expected JSON such as"),
-        (["--args", "[" * 100_000], "not valid JSON"),
-        (["--args", "[NaN]"], r"args\[0\] is nan"),
-        (["--args", "[1e999]"], r"args\[0\] is inf"),
-        (["--args", '["\\u0000"]'], "NUL"),
-        (["--args", "[1, 2]"], "too many positional"),
-        (["--kwargs", '{"valeu": 1}'], "unexpected keyword argument 'valeu'"),
-        (["--kwargs", '{"value": {"url": "ftp://a:********@b"}}'], r"typed again: value\['url'\]"),
+        ({"kwargs": "{'value': 1}"}, "This is not valid JSON"),
+        ({"kwargs": '{"value": 1, "value": 2}'}, "'value' appears twice"),
+        ({"args": "42"}, "Expected JSON such as"),
+        ({"args": "[" * 100_000}, "not valid JSON"),
+        ({"args": "[NaN]"}, r"args\[0\] is nan"),
+        ({"args": "[1e999]"}, r"args\[0\] is inf"),
+        ({"args": '["\\u0000"]'}, "NUL"),
+        ({"args": "[1, 2]"}, "too many positional"),
+        ({"kwargs": '{"valeu": 1}'}, "unexpected keyword argument 'valeu'"),
+        ({"kwargs": '{"value": {"url": "ftp://a:********@b"}}'}, r"typed again: value\['url'\]"),
     ],
 )
-def test_command_rejects_invalid_arguments(options: list[str], message: str, settings: Any) -> None:
-    settings.LANGUAGE_CODE = "de"
-    with pytest.raises(CommandError, match=message) as caught:
-        run_command(echo.module_path, *options)
-    assert caught.value.returncode == 2
+def test_invalid_arguments_are_rejected(fields: dict[str, str], message: str) -> None:
+    with pytest.raises(CannotEnqueue, match=message):
+        enqueue_json(echo.module_path, **fields)
     assert not Job.objects.exists()
 
 

@@ -102,6 +102,12 @@ def test_invalid_concurrency_or_resume_time_raises() -> None:
         operations.pause_queue("reports", until=3600)  # type: ignore[arg-type]
 
 
+def test_queue_concurrency_can_be_set_and_removed() -> None:
+    for concurrency in (3, None):
+        operations.set_queue_concurrency("reports", concurrency)
+        assert operations.queue_status(["reports"])[0].concurrency == concurrency
+
+
 def test_pause_notifies_workers(database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as listener:
         listener.execute("LISTEN django_pgqueue_queue_changed")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from io import StringIO
@@ -179,18 +178,17 @@ def test_only_an_occurrence_replaces_a_waiting_job() -> None:
     assert [result for result, _ in get_results()] == ["ready", "skipped", "skipped"]
 
 
-def test_command_backfills_and_lists_runs() -> None:
+def test_backfill_by_command_is_listed_after_its_job_is_pruned() -> None:
     create_schedule(time_zone="Europe/Berlin")
-    assert run_command("schedules", "runs", "s") == "This schedule has not run yet.\n"
+    assert not operations.schedule_runs("s")
     output = run_command("schedules", "run", "s", "--scheduled-for", "2026-03-01T03:00")
     job_id = Job.objects.get().pk
     assert output == f"Enqueued job {job_id}, scheduled for 2026-03-01 03:00:00+01:00.\n"
     finish(job_id, "done", 75)
     run_command("prune")
-    row = " ".join(run_command("schedules", "runs", "s").splitlines()[1].split())
-    assert row == f"2026-03-01 03:00:00+01:00 done 1 min 15 s manual {job_id} (deleted)"
-    (data,) = json.loads(run_command("schedules", "runs", "s", "--json"))
-    assert (data["scheduled_for"], data["duration"]) == (MARCH.isoformat(), 75)
+    (run,) = operations.schedule_runs("s")
+    assert (run.scheduled_for, run.result, run.duration) == (MARCH, "done", timedelta(seconds=75))
+    assert (run.is_manual, run.job_id, run.has_job) == (True, job_id, False)
 
 
 @pytest.mark.parametrize("text", ["soon", "2026-03-29T02:30", "2026-10-25T02:30", "0001-01-01"])

@@ -13,6 +13,7 @@ from django.utils import timezone
 from django_pgqueue import operations, task
 from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Event, Job, Schedule
+from django_pgqueue.operations.schedules import ScheduleStatus
 from django_pgqueue.policies.schedules import Scheduler
 from tests.worker.batches import run_worker
 
@@ -35,7 +36,7 @@ def create_schedule(name: str = "nightly", **columns: Any) -> Schedule:
     return Schedule.objects.create(**{"name": name, "task": TASK_PATH, "rule": "0 3 * * *", **columns})
 
 
-def get_status(name: str = "nightly") -> operations.ScheduleStatus:
+def get_status(name: str = "nightly") -> ScheduleStatus:
     (status,) = operations.schedule_status([name])
     return status
 

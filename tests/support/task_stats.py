@@ -1,4 +1,4 @@
-"""Create `JobStats` rows for the tests of the Tasks page and `pgqueue tasks`."""
+"""Create `JobStats` rows for the tests of the Tasks page."""
 
 from bisect import bisect_left
 from collections.abc import Iterable

@@ -64,7 +64,7 @@ class EnqueueForm(forms.Form):
         try:
             return parse_json_arguments(self.cleaned_data[name], expected)
         except CannotEnqueue as error:
-            raise ValidationError(error.translate()) from None
+            raise ValidationError(str(error)) from None
 
 
 def has_enqueue_permission(request: HttpRequest) -> bool:
@@ -89,7 +89,7 @@ def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
     try:
         task = find_task_to_enqueue(request.GET["task"])
     except CannotEnqueue as error:
-        context["refusal"] = error.translate()
+        context["refusal"] = str(error)
         return TemplateResponse(request, "admin/django_pgqueue/job/enqueue.html", context)
     form = EnqueueForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
@@ -97,7 +97,7 @@ def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
         try:
             result = enqueue_task(task.module_path, args, kwargs, by=request.user.get_username())
         except CannotEnqueue as error:
-            form.add_error(None, error.translate())
+            form.add_error(None, str(error))
         else:
             return _report_result(job_admin, request, result)
     context |= {

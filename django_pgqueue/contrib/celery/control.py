@@ -34,9 +34,9 @@ REVOKE_BATCH_SIZE = 100
 ALTERNATIVES = {
     "add_consumer": "`manage.py pgqueue queues resume`",
     "cancel_consumer": "`manage.py pgqueue queues pause`",
-    "rate_limit": "`manage.py pgqueue limits`",
+    "rate_limit": "the admin's Limits page or django_pgqueue.operations.set_limit()",
     "time_limit": "the task's time_limit option",
-    "shutdown": "`manage.py pgqueue workers drain`",
+    "shutdown": "the admin's Workers page or django_pgqueue.operations.drain_worker()",
     "query_task": "`manage.py pgqueue jobs explain`",
     **dict.fromkeys(("pool_grow", "pool_shrink", "pool_restart", "autoscale"), "more or fewer workers"),
 }

@@ -12,12 +12,8 @@ SUBCOMMANDS = {
     "status": ".status",
     "health": ".health",
     "jobs": ".jobs",
-    "enqueue": ".enqueue",
-    "tasks": ".tasks",
     "queues": ".queues",
-    "workers": ".workers",
     "schedules": ".schedules",
-    "limits": ".limits",
     "prune": ".prune",
 }
 

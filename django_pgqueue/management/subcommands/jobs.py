@@ -36,7 +36,7 @@ from ...models.payloads import HideSensitiveArguments
 from ...models.querysets import LIST_ANNOTATIONS
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, RelatedJob, get_job_history
-from ...monitoring.history import AttemptRecord, HistoryEntry, fetch_job_with_history_fields, format_timestamp
+from ...monitoring.history import HistoryEntry, fetch_job_with_history_fields, format_timestamp
 from ...operations import transitions
 from ...operations.base import JOB_NOT_FOUND, OperationResult, summarize_operation_results
 from ...operations.jobs import delete_in_batches, refuse_deletion
@@ -58,7 +58,6 @@ from ..base import (
     is_valid_postgres_text,
     usage_error,
 )
-from ..json_output import select_attributes
 
 if TYPE_CHECKING:
     from ...models.querysets import JobQuerySet
@@ -128,23 +127,11 @@ BULK_ACTIONS = {
         "Make scheduled jobs ready immediately.",
         ("42",),
     ),
-    "reschedule": BulkJobAction(
-        filters.parse_reschedule_operation,
-        WAITING_STATES,
-        "Change when waiting jobs run.",
-        ("42 --run-after 2h",),
-    ),
     "move": BulkJobAction(
         filters.parse_move_operation,
         WAITING_STATES,
         "Change the queue or priority of waiting jobs.",
         ("42 --to-priority 10", "--queue-name default --to-queue reports"),
-    ),
-    "revoke-lease": BulkJobAction(
-        lambda options: transitions.REVOKE_LEASE_OPERATION,
-        (State.RUNNING,),
-        "Revoke the leases of running jobs and make the jobs ready. The current attempt still counts.",
-        ("42",),
     ),
     "delete": BulkJobAction(
         None,
@@ -190,7 +177,6 @@ class Command(BasePgQueueCommand):
         action.add_argument(
             "id", metavar="ID", help="The job ID, or an external ID to select the newest job that has it."
         )
-        action.add_argument("--json", action="store_true", help="Print a JSON object.")
 
         parsers = {}
         for name, bulk_action in BULK_ACTIONS.items():
@@ -211,12 +197,6 @@ class Command(BasePgQueueCommand):
             "--force",
             action="store_true",
             help="End running jobs immediately, instead of waiting for their next context.check().",
-        )
-        parsers["reschedule"].add_argument(
-            "--run-after",
-            metavar="TIME",
-            required=True,
-            help="A duration from now, such as 15m, 2h or 3d, or a time, such as 2030-01-31T08:00.",
         )
         filters.add_new_queue_and_priority_options(parsers["move"])
 
@@ -273,10 +253,7 @@ class Command(BasePgQueueCommand):
             )
         history = get_job_history(job, failures=True, rejections=True, events=True, using=using)
         history = replace(history, external_id=redact_secrets(history.external_id))
-        if options["json"]:
-            self.stdout.write(format_history_json(history))
-        else:
-            self.stdout.write("\n".join(format_history(history, tracebacks=options["verbosity"] > 1)))
+        self.stdout.write("\n".join(format_history(history, tracebacks=options["verbosity"] > 1)))
 
     def _apply_action_to_jobs(self, action: BulkJobAction, using: str, options: dict[str, Any]) -> None:
         if not (
@@ -509,6 +486,8 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     yield f"Job {history.job_id}: {escape_unprintable(history.task)}, {history.shown_state}"
     for sentence in history.summary:
         yield escape_unprintable(str(capfirst(str(sentence))))
+    if history.limit_key is not None:
+        yield f"Limit key: {escape_unprintable(history.limit_key)}"
     if history.external_id is not None:
         yield f"External ID: {escape_unprintable(history.external_id)}"
     if history.parent is not None:
@@ -532,43 +511,9 @@ def _format_related_job(job: RelatedJob) -> str:
     return f"{job.id_and_state_for_display} {escape_unprintable(job.task)}".rstrip()
 
 
-def format_history_json(history: JobHistory) -> str:
-    """Return a job's history as a JSON object. Times that were not recorded are null."""
-    entry_keys = ["at", "title", "detail", "worker", "traceback", "log"]
-    return json.dumps(
-        {
-            "id": history.job_id,
-            "task": history.task,
-            "state": history.state,
-            "external_id": history.external_id,
-            "parent_job": history.parent and history.parent.job_id,
-            "child_jobs": [child.job_id for child in history.children],
-            "claims": history.claims,
-            "enqueued_at": history.enqueued_at,
-            "at": history.at,
-            "summary": [str(sentence) for sentence in history.summary],
-            "attempts": [_serialize_attempt(attempt) for attempt in history.attempts],
-            "timeline": [select_attributes(entry, entry_keys) for entry in history.entries],
-            "has_more": sorted([*history.has_more, *(["child_jobs"] if history.has_more_children else [])]),
-        },
-        indent=2,
-        default=datetime.isoformat,
-    )
-
-
 def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iterator[str]:
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(escape_unprintable, text.splitlines())
     if tracebacks and entry.log:
         yield "Log:"
         yield from (f"  {escape_unprintable(line)}" for line in entry.log.splitlines())
-
-
-def _serialize_attempt(attempt: AttemptRecord) -> dict[str, Any]:
-    keys = ["generation", "worker", "outcome", "waited_since", "claimed_at", "ended_at"]
-    return select_attributes(attempt, keys) | {
-        "rejections": [
-            {"created_at": rejection.created_at, "action": rejection.action, "verdict": rejection.verdict}
-            for rejection in attempt.rejections
-        ]
-    }

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue queues`: list, pause and resume queues, and limit their concurrency."""
+"""`manage.py pgqueue queues`: pause and resume queues."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.core.management.base import CommandParser
 from django.utils import translation
 
 from ... import operations
-from ...constants import ALL_QUEUES, LIMIT_CONCURRENCY
+from ...constants import ALL_QUEUES
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.health import QueueOverview
@@ -22,35 +22,24 @@ from ..base import (
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_json,
     format_table,
     get_database_alias,
     get_system_user,
-    parse_integer,
     suggest_close_matches,
     usage_error,
 )
 from ..filters import parse_time
-from ..json_output import serialize_queue
-
-NO_LIMIT = "none"
 
 
 class Command(BasePgQueueCommand):
-    """Inspect queues, and change the queue settings that all workers share."""
+    """Pause and resume queues for all workers."""
 
-    help = "Lists, pauses and resumes queues, and limits their concurrency across all workers."
-    examples = ("list", "pause emails --until 2h", "resume emails", "limit reports 3")
+    help = "Pauses and resumes queues."
+    examples = ("pause emails --until 2h", "resume emails")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the `list`, `pause`, `resume` and `limit` actions and their options."""
+        """Add the `pause` and `resume` actions and their options."""
         actions = ActionSubparsers(parser)
-        action = actions.add(
-            "list", "List queues with their state and job counts.", examples=["emails --json"]
-        )
-        action.add_argument("queues", nargs="*", metavar="QUEUE", help="The queues to list (default: all).")
-        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-
         action = actions.add(
             "pause",
             "Stop workers from starting jobs in queues. Running jobs continue.",
@@ -74,32 +63,19 @@ class Command(BasePgQueueCommand):
         )
         _add_force_option(action)
 
-        action = actions.add(
-            "limit",
-            "Limit the number of running jobs in a queue, across all workers.",
-            examples=["reports 3", f"reports {NO_LIMIT}"],
-        )
-        action.add_argument("queues", nargs=1, metavar="QUEUE", help="The queue name.")
-        # If this were named "concurrency", call_command() would confuse it with other subcommands' --concurrency.
-        action.add_argument("max_running", metavar="N", help=f"The limit, or '{NO_LIMIT}' to remove it.")
-        _add_force_option(action)
-
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action and print the status of the affected queues."""
         using, action = get_database_alias(options["database"]), options["action"]
         names = list(dict.fromkeys(options["queues"]))
         with database_errors_as_command_error():
-            if action != "list":
-                enable_autocommit(using)
-                try:
-                    _change_queues(names, options, using)
-                except (TypeError, ValueError) as error:
-                    raise usage_error(str(error)) from None
+            enable_autocommit(using)
+            try:
+                _change_queues(names, options, using)
+            except (TypeError, ValueError) as error:
+                raise usage_error(str(error)) from None
             queues = _fetch_queues(names, using)
-            if action == "list" and (warning := _describe_unknown_queues(queues, using)):
-                self.stderr.write(warning)
-        self._print_json(queues) if options.get("json") else self._print_table(queues)
+        self._print_table(queues)
         for queue in queues:
             if action == "resume" and queue.status.are_all_paused:
                 self.stdout.write(
@@ -125,9 +101,6 @@ class Command(BasePgQueueCommand):
         for line in format_table(rows):
             self.stdout.write(line)
 
-    def _print_json(self, queues: list[QueueOverview]) -> None:
-        self.stdout.write(format_json([serialize_queue(queue) for queue in queues]))
-
 
 def _add_force_option(action: CommandParser) -> None:
     action.add_argument(
@@ -136,31 +109,22 @@ def _add_force_option(action: CommandParser) -> None:
 
 
 def _change_queues(names: list[str], options: dict[str, Any], using: str) -> None:
-    """Pause, resume or limit the queues. All names are checked before the first queue is changed."""
+    """Pause or resume the queues. All names are checked before the first queue is changed."""
     operation: Callable[..., object] = operations.resume_queue
-    arguments: list[int | None] = []
     if options["action"] == "pause":
         until = None if options["until"] is None else parse_time("--until", options["until"])
         operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
-    elif options["action"] == "limit":
-        operation, value = operations.set_queue_concurrency, options["max_running"]
-        arguments = [None if value == NO_LIMIT else parse_integer("N", value, LIMIT_CONCURRENCY)]
     for name in names:
         validate_queue_name(name)
     if not options["force"] and (problem := _describe_unknown_queues(_fetch_queues(names, using), using)):
         raise usage_error(f"{problem} Nothing was changed. To use the name anyway, pass --force.")
     for name in names:
-        operation(name, *arguments, using=using)
+        operation(name, using=using)
 
 
 def _fetch_queues(names: list[str], using: str) -> list[QueueOverview]:
-    """Return the named queues, or all queues. The entry "*" is included if it is named or records a pause."""
-    queues = fetch_queue_overviews(names or None, using=using)
-    return [
-        queue
-        for name, queue in queues.items()
-        if name != ALL_QUEUES or name in names or (not names and queue.status.has_pause)
-    ]
+    # The result always has the entry "*", which records a pause of all queues.
+    return [queue for name, queue in fetch_queue_overviews(names, using=using).items() if name in names]
 
 
 def _describe_unknown_queues(queues: list[QueueOverview], using: str) -> str:

@@ -1,4 +1,4 @@
-"""`manage.py pgqueue schedules`: list, run, enable, disable and synchronize schedules."""
+"""`manage.py pgqueue schedules`: list, run and synchronize schedules."""
 
 from __future__ import annotations
 
@@ -8,53 +8,33 @@ from datetime import datetime
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.utils import translation
 
 from ... import operations
 from ...conf import are_schedules_enabled
 from ...db.connections import enable_autocommit
-from ...formatting import format_duration
 from ...log import escape_unprintable
 from ...models import Schedule
-from ...operations import ScheduleStatus
-from ...operations.schedules import convert_scheduled_time_to_utc
+from ...operations.schedules import ScheduleStatus, convert_scheduled_time_to_utc
 from ..base import (
     ActionSubparsers,
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
-    format_json,
-    format_table,
     get_database_alias,
     get_system_user,
     is_valid_postgres_text,
     usage_error,
 )
-from ..json_output import select_attributes
 
 LINE_WIDTH = 100
 OCCURRENCES_PER_LINE = 3
-
-JSON_FIELDS = (
-    "name",
-    "task",
-    "queue",
-    "rule",
-    "time_zone",
-    "enabled",
-    "catch_up",
-    "overlap",
-    "error",
-    "last_job_id",
-)
-RUN_JSON_FIELDS = ("scheduled_for", "result", "duration", "is_manual", "job_id", "has_job")
 
 
 class Command(BasePgQueueCommand):
     """Inspect and manage the schedules of periodic tasks."""
 
-    help = "Lists, runs, enables, disables and synchronizes the schedules of periodic tasks."
-    examples = ("list", "runs nightly", "run nightly", "disable shop.tasks.clean_up", "sync")
+    help = "Lists, runs and synchronizes the schedules of periodic tasks."
+    examples = ("list", "run nightly", "sync")
     exit_codes = {
         **BasePgQueueCommand.exit_codes,
         1: "The action failed, or a database error occurred.",
@@ -62,34 +42,28 @@ class Command(BasePgQueueCommand):
     }
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the `list`, `runs`, `run`, `enable`, `disable` and `sync` actions and their options."""
+        """Add the `list`, `run` and `sync` actions and their options."""
         actions = ActionSubparsers(parser)
-        action = actions.add("list", "List schedules and their next run times.", examples=["nightly --json"])
+        action = actions.add("list", "List schedules and their next run times.", examples=["", "nightly"])
         action.add_argument("names", nargs="*", metavar="NAME", help="The schedules to list (default: all).")
-        action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
 
-        for name, description in (
-            ("runs", "List a schedule's recent runs with their results and durations, newest first."),
-            ("run", "Enqueue an extra job for a schedule now, even if the schedule is disabled."),
-            ("enable", "Enable a schedule, starting with its next occurrence."),
-            ("disable", "Disable a schedule. Jobs that are already enqueued are not affected."),
-        ):
-            action = actions.add(name, description, examples=["nightly"])
-            action.add_argument(
-                "name",
-                metavar="NAME",
-                help="The schedule's name, or its last dotted components if they are unambiguous.",
-            )
-            if name == "runs":
-                action.add_argument("--json", action="store_true", help="Print a JSON array of objects.")
-            elif name == "run":
-                action.add_argument(
-                    "--scheduled-for",
-                    metavar="TIME",
-                    help="The job's context.scheduled_for, for a backfill, such as 2026-03-01T03:00. A time"
-                    " without a UTC offset is in the schedule's time zone (default: now).",
-                )
-                add_changed_by_option(action)
+        action = actions.add(
+            "run",
+            "Enqueue an extra job for a schedule now, even if the schedule is disabled.",
+            examples=["nightly"],
+        )
+        action.add_argument(
+            "name",
+            metavar="NAME",
+            help="The schedule's name, or its last dotted components if they are unambiguous.",
+        )
+        action.add_argument(
+            "--scheduled-for",
+            metavar="TIME",
+            help="The job's context.scheduled_for, for a backfill, such as 2026-03-01T03:00. A time"
+            " without a UTC offset is in the schedule's time zone (default: now).",
+        )
+        add_changed_by_option(action)
 
         actions.add(
             "sync",
@@ -98,46 +72,34 @@ class Command(BasePgQueueCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """List, run, enable, disable or synchronize schedules, as requested on the command line."""
+        """List, run or synchronize schedules, as requested on the command line."""
         using = get_database_alias(options["database"])
         with database_errors_as_command_error():
             if options["action"] == "list":
-                statuses = _get_schedule_statuses(options["names"], using)
-                self._print_json(statuses) if options["json"] else self._print_schedules_as_text(statuses)
-                return
-            if options["action"] == "runs":
-                self._print_runs(_get_schedule_statuses([options["name"]], using)[0], using, options["json"])
+                self._print_schedules(_get_schedule_statuses(options["names"], using))
                 return
             enable_autocommit(using)
             try:
-                self._apply_action_to_schedule(options["action"], using, options)
+                if options["action"] == "sync":
+                    self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
+                else:
+                    self._run_schedule(using, options)
             except ValueError as error:
                 raise CommandError(escape_unprintable(str(error)), returncode=1) from None
 
-    def _apply_action_to_schedule(self, action: str, using: str, options: dict[str, Any]) -> None:
-        if action == "sync":
-            self.stdout.write(escape_unprintable(str(operations.sync_schedules(using=using))))
-            return
+    def _run_schedule(self, using: str, options: dict[str, Any]) -> None:
         (status,) = _get_schedule_statuses([options["name"]], using)
-        name = status.schedule.name
-        if action == "enable":
-            self._print_schedules_as_text([operations.enable_schedule(name, using=using)])
-        elif action == "disable":
-            self._print_schedules_as_text([operations.disable_schedule(name, using=using)])
+        at = _parse_scheduled_for(options["scheduled_for"], status)
+        by = options["by"] or get_system_user()
+        result = operations.run_schedule(status.schedule.name, by, scheduled_for=at, using=using)
+        if result.existing:
+            self.stdout.write(f"Job {result.id} already has the same unique key. No new job was enqueued.")
+        elif at is None:
+            self.stdout.write(f"Enqueued job {result.id}.")
         else:
-            at = _parse_scheduled_for(options["scheduled_for"], status)
-            by = options["by"] or get_system_user()
-            result = operations.run_schedule(name, by, scheduled_for=at, using=using)
-            if result.existing:
-                self.stdout.write(
-                    f"Job {result.id} already has the same unique key. No new job was enqueued."
-                )
-            elif at is None:
-                self.stdout.write(f"Enqueued job {result.id}.")
-            else:
-                self.stdout.write(f"Enqueued job {result.id}, scheduled for {status.format_time(at)}.")
+            self.stdout.write(f"Enqueued job {result.id}, scheduled for {status.format_time(at)}.")
 
-    def _print_schedules_as_text(self, statuses: Sequence[ScheduleStatus]) -> None:
+    def _print_schedules(self, statuses: Sequence[ScheduleStatus]) -> None:
         for status in statuses:
             state = "enabled" if status.schedule.enabled else "disabled"
             self._print_wrapped(f"{escape_unprintable(status.schedule.name)}: {state}")
@@ -150,41 +112,6 @@ class Command(BasePgQueueCommand):
 
     def _print_wrapped(self, line: str) -> None:
         self.stdout.write(textwrap.fill(line, LINE_WIDTH, subsequent_indent=" " * 8, break_on_hyphens=False))
-
-    @translation.override(None)
-    def _print_runs(self, status: ScheduleStatus, using: str, as_json: bool) -> None:
-        runs = operations.schedule_runs(status.schedule.name, using=using)
-        if as_json:
-            self.stdout.write(format_json([select_attributes(run, RUN_JSON_FIELDS) for run in runs]))
-            return
-        rows = [
-            (
-                status.format_time(run.scheduled_for),
-                run.result,
-                "-" if run.duration is None else format_duration(run.duration),
-                "manual" if run.is_manual else "schedule",
-                "-" if run.job_id is None else f"{run.job_id}{'' if run.has_job else ' (deleted)'}",
-            )
-            for run in runs
-        ]
-        table = format_table([("SCHEDULED FOR", "RESULT", "DURATION", "TRIGGER", "JOB"), *rows])
-        self.stdout.write("\n".join(table) if runs else "This schedule has not run yet.")
-
-    def _print_json(self, statuses: Sequence[ScheduleStatus]) -> None:
-        rows = [
-            {
-                **select_attributes(status.schedule, JSON_FIELDS),
-                "description": status.description,
-                "problem": status.problem,
-                "is_from_code": status.is_from_code,
-                "is_overdue": status.is_overdue,
-                "last_job_state": status.last_job_state,
-                "last_run_at": status.last_run_at,
-                "occurrences": status.occurrences,
-            }
-            for status in statuses
-        ]
-        self.stdout.write(format_json(rows))
 
 
 def _parse_scheduled_for(text: str | None, status: ScheduleStatus) -> datetime | None:

@@ -38,7 +38,6 @@ from ..base import (
     get_database_aliases,
     parse_seconds,
 )
-from ..json_output import select_attributes, serialize_queue, serialize_worker
 from ..status_query import add_status_query_options, fetch_status_of_databases
 
 MAX_ROWS = 20
@@ -87,7 +86,7 @@ class Command(BasePgQueueCommand):
         reports = []
         for alias, overview in overviews.items():
             if isinstance(overview, Overview):
-                text = render_report_sections(build_report_sections(overview), get_output_width(), style)
+                text = render_report_sections(build_report_sections(overview), _get_output_width(), style)
             else:
                 text = f"UNAVAILABLE  {overview}"
             if len(overviews) > 1:
@@ -106,15 +105,38 @@ def _format_overviews_as_json(overviews: dict[str, Overview | str]) -> str:
 
 
 def _serialize_overview(overview: Overview) -> dict[str, Any]:
+    """Name each key, so that a change to a class does not change the output. See docs/reference/json-output.md."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
     return {
         "at": overview.at,
-        "problems": [select_attributes(problem, problem_keys) for problem in overview.problems],
-        "queues": [serialize_queue(queue) for queue in overview.queues],
-        "workers": [serialize_worker(worker) for worker in overview.workers],
-        "failures": [select_attributes(group, failure_keys) for group in overview.failures],
+        "problems": [_select_attributes(problem, problem_keys) for problem in overview.problems],
+        "queues": [_serialize_queue(queue) for queue in overview.queues],
+        "workers": [_serialize_worker(worker) for worker in overview.workers],
+        "failures": [_select_attributes(group, failure_keys) for group in overview.failures],
     }
+
+
+def _serialize_queue(queue: QueueOverview) -> dict[str, Any]:
+    counts = ["ready", "running", "scheduled", "blocked", "failed", "overdue", "expired"]
+    return {
+        **_select_attributes(queue, ["name", "health", "reason", "served_by"]),
+        **_select_attributes(queue.status, ["is_paused", "paused_at", "paused_by", "resume_at"]),
+        **_select_attributes(queue.status, ["concurrency", *counts, "has_count_timed_out", "oldest_due_age"]),
+        "done_per_minute": queue.five_minutes.per_minute,
+        "failure_rate": queue.hour.failure_rate,
+    }
+
+
+def _serialize_worker(worker: WorkerStatus) -> dict[str, Any]:
+    process = ["id", "host", "pid", "version", "started_at"]
+    options = ["queues", "excluded", "pool", "concurrency"]
+    state = ["health", "running", "prefetched", "memory_mb", "seen_at", "drain_requested_at"]
+    return _select_attributes(worker, [*process, *options, *state])
+
+
+def _select_attributes(instance: object, names: Iterable[str]) -> dict[str, Any]:
+    return {name: getattr(instance, name) for name in names}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +159,7 @@ def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
         if job is not None:
             summary = f"job {job.job_id} ({job.task}) in queue {job.queue}, for {format_duration(job.age)}"
             yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
-    yield build_worker_section(overview.workers, overview.at)
+    yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
     if overview.reruns:
         yield _build_reclaimed_jobs_section(overview)
@@ -236,10 +258,7 @@ def _format_percent(fraction: float) -> str:
     return f"{number_format(number, places, use_l10n=True)}%"
 
 
-def build_worker_section(
-    workers: Sequence[WorkerStatus], now: datetime, max_rows: int = MAX_DETAIL_ROWS
-) -> StatusReportSection:
-    """Return the table of workers, which `pgqueue workers list` also prints."""
+def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> StatusReportSection:
     counts = Counter(worker.health for worker in workers)
     totals = [f"{counts[health]:,} {health.label}" for health in WorkerHealth if counts[health]]
     header = ("WORKER", "STATE", "JOBS", "MEMORY", "POOL", "VERSION", "LAST SEEN", "AGE", "QUEUES")
@@ -258,7 +277,7 @@ def build_worker_section(
         for worker in workers
     ]
     heading = _format_heading("WORKERS", ", ".join(totals) or "none")
-    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, max_rows))
+    return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
 def _format_age(duration: timedelta) -> str:
@@ -345,7 +364,7 @@ STYLE_ROLES = {
 }
 
 
-def get_output_width() -> int:
+def _get_output_width() -> int:
     """Return COLUMNS, which `watch` sets, or the terminal's width. In a pipe, the width is unlimited."""
     return get_terminal_size((sys.maxsize, 0)).columns
 

@@ -184,9 +184,9 @@ def test_inspect_describes_the_worker(site: Site) -> None:
 @pytest.mark.parametrize(
     ("command", "alternative"),
     [
-        ("rate_limit('mysite.tasks.add', '1/s')", "pgqueue limits"),
+        ("rate_limit('mysite.tasks.add', '1/s')", "operations.set_limit"),
         ("cancel_consumer('celery')", "pgqueue queues pause"),
-        ("shutdown()", "pgqueue workers drain"),
+        ("shutdown()", "operations.drain_worker"),
         ("inspect().query_task('id')", "pgqueue jobs explain"),
         ("enable_events()", "the admin"),
         ("inspect().conf()", "the admin"),

@@ -167,7 +167,7 @@ def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> Non
         examples = page.run(through="jobs retry 42")
         assert Job.objects.get().state == "ready"
         page.run(through="jobs move")
-        assert Job.objects.values_list("state", "queue").get() == ("scheduled", "reports")
+        assert Job.objects.values_list("state", "queue").get() == ("ready", "reports")
         page.run(through="operations.cancel")
         assert Job.objects.get().state == "cancelled"
         create_job(queue="emails", state="failed", finished_at="2026-01-01T00:00Z")

@@ -250,7 +250,7 @@ def test_limits_page_examples_work(open_page) -> None:
             assert len(run_jobs().done) == burst
             assert len(run_jobs(until_idle=True).done) == 12 - burst
 
-        page.run(through="limits set")
+        page.run(through="operations.set_limit(")
         assert operations.limit_status(["shop.tasks.import_orders:tenant-42"])[0].concurrency == 5
 
         page.run(through="queues pause")
