@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
+import sys
 import unittest
 from datetime import UTC, datetime, timedelta
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
 
+import django_pgqueue
 from django_pgqueue import InvalidPayload, Snooze, operations
-from django_pgqueue.models import Event, Failure, Job, Queue, Schedule
+from django_pgqueue.models import Event, Failure, Job, Queue, Rejection, Schedule
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject.shop.models import Order, Receipt
@@ -46,8 +48,10 @@ def test_overview_page_examples_work(open_page) -> None:
 def test_installation_page_examples_work(open_page) -> None:
     with open_page("docs/tutorial/installation.md") as page:
         assert page.run().result.return_value == "Hello, Ada!"
-    with connection.cursor() as cursor, pytest.raises(ProgrammingError):
-        cursor.execute("SELECT number FROM shop_order WHERE id IN %s", [(1, 2, 3)])
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT number FROM shop_order WHERE id = ANY(%s)", [[1, 2, 3]])
+        with pytest.raises(ProgrammingError):
+            cursor.execute("SELECT number FROM shop_order WHERE id IN %s", [(1, 2, 3)])
 
 
 def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
@@ -79,12 +83,11 @@ def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
         assert [result.args for result in examples.results] == [[order.pk]]
         expired = examples.send_login_code.enqueue(1)
         Job.objects.filter(pk=expired.id, expires_at__isnull=False).update(expires_at="2000-01-01T00:00Z")
-        download = examples.download.enqueue(["data:,rates"])
         imported = examples.import_orders.enqueue([["B-1", 5], ["B-2", 6]])
         run_jobs(raise_errors=True)
         assert Job.objects.get(pk=expired.id).state == "cancelled"
-        assert Job.objects.get(pk=download.id).result == ["rates"]
-        assert Job.objects.get(pk=examples.result.id).result == 1
+        examples.reminder.refresh()
+        assert (examples.reminder.status, examples.reminder.cancelled) == ("FAILED", True)
         imported.refresh()
         assert (imported.progress.fraction, imported.progress.note) == (1, "Imported 2 orders")
 
@@ -92,13 +95,19 @@ def test_tasks_page_examples_work(open_page, order, mailoutbox) -> None:
 @pytest.mark.slow
 @pytest.mark.compat
 def test_retries_page_examples_work(open_page, order) -> None:
-    warehouse = Mock()
-    with open_page("docs/topics/retries.md", warehouse=warehouse) as page:
-        examples = page.run(through="def fetch_label")
+    warehouse, requests, save = Mock(), Mock(), Mock()
+    with open_page("docs/topics/retries.md", warehouse=warehouse, save=save) as page:
+        examples = page.run(through="def download")
+        examples.requests = requests
 
-        warehouse.sync.side_effect = ConnectionError
-        sync = examples.sync_order.enqueue(order.pk)
+        requests.post.return_value.raise_for_status.side_effect = OSError
+        webhook = examples.send_webhook.enqueue("https://example.com/hook", {"order": order.pk})
         assert get_outcomes(until_idle=True) == ["retried"] * 7 + ["failed"]
+        assert len({call.kwargs["headers"]["Idempotency-Key"] for call in requests.post.call_args_list}) == 1
+
+        examples.download.enqueue(["https://example.com/rates"])
+        assert get_outcomes() == ["done"]
+        save.assert_called_once_with(requests.get.return_value)
 
         anonymous = Order.objects.create(number="B-1", amount=1)
         examples.ship_order.enqueue_many([0, anonymous.pk, order.pk])
@@ -117,8 +126,8 @@ def test_retries_page_examples_work(open_page, order) -> None:
         assert Failure.objects.get(job_id=label.id).exception_class.endswith("ConnectionError")
 
         page.run(through="jobs retry")
-        assert Job.objects.get(state="ready").pk == int(sync.id)
-        sync.cancel()
+        assert Job.objects.get(state="ready").pk == int(webhook.id)
+        webhook.cancel()
 
         page.run(through="def book_pickup")
         examples.mail_admins = Mock()
@@ -133,7 +142,6 @@ def test_transactions_page_examples_work(open_page) -> None:
     with open_page(
         "docs/topics/transactions.md",
         render_pdf=render_pdf,
-        download_pdf=AsyncMock(return_value="async.pdf"),
         payments=payments,
         warehouse=warehouse,
     ) as page:
@@ -150,10 +158,6 @@ def test_transactions_page_examples_work(open_page) -> None:
         assert get_outcomes() == ["done", "done"]
         assert (Order.objects.get().amount, Receipt.objects.get().pdf) == (10, "new.pdf")
 
-        Receipt.objects.all().delete()
-        examples.download_receipt.enqueue(order.pk)
-        assert (get_outcomes(), Receipt.objects.get().pdf) == (["done"], "async.pdf")
-
         payments.charge.side_effect = [ConnectionError, "payment-1", "payment-2"]
         warehouse.ship.side_effect = [ConnectionError, None]
         for task in (examples.charge, examples.fulfill):
@@ -164,12 +168,41 @@ def test_transactions_page_examples_work(open_page) -> None:
         assert warehouse.ship.call_args.args == (order.pk, "payment-2")
 
 
-def test_leases_page_examples_work(open_page, order) -> None:
-    with open_page("docs/topics/leases.md", order=order) as page:
-        examples = page.run(through="def convert_video")
-        assert examples.convert_video.get_result(examples.result.id).task.lease == timedelta(minutes=10)
-        page.run()
-        assert Job.objects.values_list("state", "generation").get(pk=examples.result.id) == ("done", 2)
+def test_async_tasks_page_examples_work(open_page, order, monkeypatch) -> None:
+    httpx = MagicMock()  # The tests don't depend on httpx.
+    httpx.AsyncClient().__aenter__.return_value.get = AsyncMock(return_value=Mock(status_code=200))
+    monkeypatch.setitem(sys.modules, "httpx", httpx)
+    with open_page("docs/topics/async-tasks.md", download_pdf=AsyncMock(return_value="async.pdf")) as page:
+        examples = page.run()
+        assert get_outcomes() == ["done"]
+        assert Job.objects.get(pk=examples.result.id).result == [200]
+
+        examples.download_receipt.enqueue(order.pk)
+        assert (get_outcomes(), Receipt.objects.get().pdf) == (["done"], "async.pdf")
+
+
+def test_leases_page_examples_work(open_page) -> None:
+    with open_page("docs/topics/leases.md") as page:
+        convert_video = page.run().convert_video
+        assert convert_video.lease == timedelta(minutes=5)
+        result = convert_video.using(lease=timedelta(minutes=10)).enqueue(1)
+        assert convert_video.get_result(result.id).task.lease == timedelta(minutes=10)
+
+
+@django_pgqueue.task(takes_context=True)
+def create_receipt_after_losing_first_lease(context, order_id):
+    if context.attempt == 1:
+        operations.revoke_lease(context.job_id, generation=context.generation)
+    with context.complete():
+        Receipt.objects.create(order_id=order_id, job_id=context.job_id, generation=context.generation)
+
+
+def test_completion_after_revoked_lease_is_rejected_and_recorded(order) -> None:
+    result = create_receipt_after_losing_first_lease.enqueue(order.pk)
+    run_jobs(until_idle=True)
+    assert Receipt.objects.count() == 1
+    assert Rejection.objects.get(job_id=result.id).verdict == "not_running"
+    assert Job.objects.values_list("state", "generation").get(pk=result.id) == ("done", 2)
 
 
 @pytest.mark.slow
@@ -292,6 +325,13 @@ def test_workflows_page_examples_work(open_page) -> None:
         assert [attempt.value for attempt in run_jobs(at=timedelta(hours=2))] == ["2027-01.csv.gz"]
 
 
+@django_pgqueue.task
+def apply_discount_without_transaction(number):
+    order = Order.objects.get(number=number)
+    order.amount -= 10
+    order.save()
+
+
 @pytest.mark.slow
 @pytest.mark.compat
 def test_testing_page_examples_work(open_page) -> None:
@@ -299,14 +339,16 @@ def test_testing_page_examples_work(open_page) -> None:
         examples = page.run(through="class AsyncTests")
         result = unittest.TestResult()
         unittest.defaultTestLoader.loadTestsFromModule(examples).run(result)
-        assert (result.testsRun, result.errors, result.failures) == (11, [], [])
-        examples.test_discount()
+        assert (result.testsRun, result.errors, result.failures) == (9, [], [])
 
         order = Order.objects.create(number="B-1", amount=200)
         with pytest.raises(AssertionError) as error:
-            examples.assert_idempotent(examples.apply_discount_unsafely, order.number)
+            examples.assert_idempotent(apply_discount_without_transaction, order.number)
         (difference,) = re.findall(r"```text\n(.*)\n```", page.path.read_text())
         assert difference.replace(" 1:", f" {order.pk}:") in str(error.value).splitlines()
+
+        page.run(through="ImmediateBackend")
+        assert examples.apply_discount.enqueue(order.number).status == "SUCCESSFUL"
 
 
 def test_security_page_examples_work(open_page, mailoutbox, tmp_path, monkeypatch) -> None:
