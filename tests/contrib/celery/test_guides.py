@@ -84,7 +84,7 @@ def test_restoring_a_dump_on_staging_runs_no_production_work(new_site: Callable[
 
 @pytest.mark.compat
 def test_broker_settings_replace_the_url_of_redis(new_site: Callable[..., Site]) -> None:
-    section = read_section("migrating-from-celery.md", "1. Switch the broker")
+    section = read_section("../topics/celery.md", "Migrating from Celery's broker")
     lines = re.findall(r"(?m)^CELERY_.*", section)
     site = new_site("\n".join(["CELERY_BROKER_URL = 'redis://localhost:1'", *lines]))
     site.start_worker("--pool=threads")

@@ -191,7 +191,7 @@ def test_admin_reference_registers_jobs_with_custom_site(open_page) -> None:
 
 
 def test_celery_migration_guide_examples_work(open_page) -> None:
-    with open_page("docs/howto/migrating-from-celery.md") as page:
+    with open_page("docs/topics/celery.md") as page:
         examples = page.run()
         examples.email_receipt(42)
         assert_enqueued(examples.send_receipt, 42)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,7 @@ from django.test import override_settings
 from django.utils import translation
 from sentry_sdk.integrations.logging import EventHandler
 
-from django_pgqueue import task
+from django_pgqueue import Middleware, task
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.harness import ProcessHarness
@@ -22,6 +24,26 @@ from tests.support.harness import ProcessHarness
 from .blocks import ROOT
 
 logger = logging.getLogger(__name__)
+REQUEST_ID = ContextVar("request_id", default="-")
+
+
+class RequestIdMiddleware(Middleware):
+    def add_headers(self, task: Any, headers: dict[str, Any]) -> None:
+        headers.setdefault("request_id", REQUEST_ID.get())
+
+    @contextmanager
+    def wrap_attempt(self, attempt: Any) -> Iterator[None]:
+        token = REQUEST_ID.set(attempt.context.headers.get("request_id", "-"))
+        try:
+            yield
+        finally:
+            REQUEST_ID.reset(token)
+
+
+class RequestIdFilter(logging.Filter):
+    def filter(self, record: logging.LogRecord) -> bool:
+        record.request_id = REQUEST_ID.get()
+        return True
 
 
 @task(max_attempts=1)
@@ -56,13 +78,13 @@ def test_failure_is_reported_with_request_id_and_sentry_tags(
     monkeypatch.setattr(sentry_sdk.get_global_scope(), "client", client)
     monkeypatch.setattr(logging.getLogger("django_pgqueue"), "handlers", [EventHandler(logging.ERROR)])
     with open_page("docs/topics/middleware.md") as page, closing(client):
-        examples = page.run()
-        monkeypatch.setattr(caplog.handler, "filters", [examples.RequestIdFilter()])
-        options = {"MIDDLEWARE": ["shop.tasks.SentryMiddleware", "shop.tasks.RequestIdMiddleware"]}
+        page.run()
+        monkeypatch.setattr(caplog.handler, "filters", [RequestIdFilter()])
+        options = {"MIDDLEWARE": ["shop.tasks.SentryMiddleware", f"{__name__}.RequestIdMiddleware"]}
         with override_settings(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}}):
             results = []
             for request_id, kind in [("a", log_and_fail), ("b", log_and_fail_async)]:
-                examples.request_id.set(request_id)
+                REQUEST_ID.set(request_id)
                 results.append(kind.enqueue())
             run_jobs()
     records = [record for record in caplog.records if record.name.startswith((__name__, "django_pgqueue"))]

@@ -12,6 +12,7 @@ import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
+from django.test import override_settings
 
 import django_pgqueue
 from django_pgqueue import InvalidPayload, Snooze, operations
@@ -223,6 +224,7 @@ def test_workers_page_examples_work(open_page, order, monkeypatch, database_url)
 def test_periodic_tasks_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/periodic-tasks.md") as page:
         page.run()
+        call_command("pgqueue", "schedules", "run", "count_daily_orders")
         tasks = Job.objects.order_by("pk").values_list("task", flat=True)
         assert list(tasks) == ["shop.tasks.clear_sessions", *["shop.tasks.count_daily_orders"] * 2]
         assert get_outcomes() == ["done"] * 3
@@ -231,7 +233,16 @@ def test_periodic_tasks_page_examples_work(open_page, order) -> None:
         assert [Job.objects.get(pk=run.job_id).result for run in runs] == [1, 0]
         Job.objects.all().delete()
 
-        operations.sync_schedules()
+        assert operations.run_schedule("closing-rates").task.name == "fetch_rates"
+        digest = "shop.tasks.send_digest"
+        yearly = page.module.Cron("@yearly", tz="Europe/Berlin")
+        schedules = {
+            "fortnightly-digest": {"task": digest, "schedule": timedelta(days=14), "args": [14]},
+            "yearly-digest": {"task": digest, "schedule": yearly, "kwargs": {"days": 365}},
+        }
+        backend = {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "OPTIONS": {"SCHEDULES": schedules}}
+        with override_settings(TASKS={"default": backend}):
+            operations.sync_schedules()
         assert operations.run_schedule("fortnightly-digest").args == [14]
         for period, days in {"daily": 1, "weekly": 7, "monthly": 30, "yearly": 365}.items():
             operations.run_schedule(f"{period}-digest")
@@ -283,7 +294,7 @@ def test_limits_page_examples_work(open_page) -> None:
             assert len(run_jobs().done) == burst
             assert len(run_jobs(until_idle=True).done) == 12 - burst
 
-        page.run(through="operations.set_limit(")
+        page.run(through="set_limit")
         assert operations.limit_status(["shop.tasks.import_orders:tenant-42"])[0].concurrency == 5
 
         page.run(through="queues pause")
