@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
 pytestmark = [pytest.mark.browser, pytest.mark.nightly_variants]
-GUIDE = Path(__file__).parents[2] / "docs/howto/admin-themes.md"
+GUIDE = Path(__file__).parents[2] / "docs/howto/managing-jobs.md"
 
 
 @pytest.fixture(params=["unfold", "jazzmin", "django"])
@@ -37,7 +37,7 @@ def theme(request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.Mon
     if request.param == "unfold":
         for model in (Dashboard, TaskStats, *MODELS):
             admin.site.register(model, type(default_site.get_model_admin(model)))
-        (example,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+        (example,) = re.findall(r"```python\n([^`]*unfold[^`]*)```", GUIDE.read_text())
         exec(example, {"__name__": __name__})
         settings.ROOT_URLCONF = (path("admin/", admin.site.urls),)
     finders.get_finder.cache_clear()

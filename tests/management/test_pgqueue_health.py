@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from contextlib import redirect_stdout
@@ -134,24 +133,14 @@ def test_query_timeout_exits_with_unknown_status() -> None:
     assert "timeout" in line or "did not respond within 0.3 s" in line
 
 
-def get_documented_probes() -> list[list[str]]:
-    """Return the arguments of each documented `pgqueue health` call, in JSON or shell syntax."""
-    probes = []
-    for line in re.findall(r"^.*manage\.py.*pgqueue\W+health.*$", MONITORING_PAGE, re.MULTILINE):
-        _, is_list, rest = line.partition("command: ")
-        args = json.loads(rest) if is_list else shlex.split(line, comments=True)
-        probes.append(args[args.index("health") + 1 :])
-    return probes
-
-
 def test_documented_probes_detect_unhealthy_queue() -> None:
-    probes = [args for args in get_documented_probes() if "emails,reports" not in args]
-    assert len(probes) == 4
+    (documented,) = re.findall(r"^python manage\.py pgqueue health(.*)$", MONITORING_PAGE, re.MULTILINE)
+    probes = [shlex.split(documented), ["--critical-only"], ["--behind-after", "120", "--stuck-after", "600"]]
     create_worker("*")
-    assert [run_health(*args)[0] for args in probes] == [0, 0, 0, 0]
+    assert [run_health(*args)[0] for args in probes] == [0, 0, 0]
     Worker.objects.all().delete()
     create_due_job("default", minutes=11)
-    assert [run_health(*args)[0] for args in probes] == [2, 2, 2, 2]
+    assert [run_health(*args)[0] for args in probes] == [2, 2, 2]
 
 
 def test_documented_thresholds_match_defaults() -> None:

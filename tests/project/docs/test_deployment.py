@@ -68,26 +68,6 @@ def test_procfile_worker_has_time_to_release_jobs_and_exit_before_sigkill() -> N
     assert shutdown_timeout + EXIT_TIMEOUT_SECONDS < 30
 
 
-ENVIRONMENTS = {
-    "systemd": dict([get_unit_setting("Environment").split("=")]),
-    "docker run": dict(re.findall(r"--env (\w+)=(\S+)", PAGE)),
-    "Compose": COMPOSE["services"]["worker"]["environment"],
-    "Kubernetes": {var["name"]: var.get("value") for var in POD["containers"][0]["env"]},
-}
-
-
-@pytest.mark.parametrize("supervisor", ENVIRONMENTS)
-def test_environment_variable_selects_database_role_for_worker(
-    supervisor: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (settings,) = re.findall(r"```python\n(# settings.py, below DATABASES\n.*?)```", PAGE, re.DOTALL)
-    monkeypatch.setenv("DATABASE_USER", ENVIRONMENTS[supervisor]["DATABASE_USER"])
-    monkeypatch.setenv("DATABASE_PASSWORD", "secret")
-    databases: dict[str, dict[str, str]] = {"default": {}}
-    exec(settings, {"DATABASES": databases})
-    assert databases == {"default": {"USER": "shop_worker", "PASSWORD": "secret"}}
-
-
 def verify_unit(unit: str, folder: Path) -> tuple[int, list[str]]:
     """Return systemd's exit status and messages for a unit."""
     file = folder / "worker@.service"

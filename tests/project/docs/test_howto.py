@@ -7,16 +7,15 @@ from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
-from django.contrib import admin
+from django.core.management import call_command
 from django.db import connection, transaction
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import PgQueueInstrumentor, chain, operations, step, task
+from django_pgqueue import PgQueueInstrumentor, chain, operations, step, task, use_database
 from django_pgqueue.checks import _ISOLATION, _ROLE_TCP_TIMEOUTS, _ROLE_TIMEOUTS
 from django_pgqueue.models import Job
 from django_pgqueue.policies.limits import unblock_jobs, update_limit_settings_from_jobs
-from django_pgqueue.redaction import REDACTED
 from django_pgqueue.signals import completion_rejected
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from django_pgqueue.views import MetricsView
@@ -37,6 +36,11 @@ def noop() -> None:
 @task
 def ignore_failure(job_id: str) -> None:
     pass
+
+
+@task
+def get_order_number(order_id: int) -> str:
+    return Order.objects.get(pk=order_id).number
 
 
 def create_job(**fields) -> Job:
@@ -117,24 +121,44 @@ def test_documented_pgbouncer_role_settings_satisfy_system_check(open_page) -> N
 
 @pytest.mark.slow
 @pytest.mark.compat
-def test_scaling_guide_examples_work(open_page, rf) -> None:
+def test_backpressure_example_detects_a_backlog(open_page) -> None:
     with open_page("docs/howto/scaling.md") as page:
-        examples = page.run(through="def request_report")
-        assert (examples.slots, examples.workers, examples.connections) == (29, 4, 44)
-        examples.build_report.enqueue_many([()] * 999)
-        assert [examples.request_report(rf.post("/")).status_code for _ in range(2)] == [202, 503]
-        page.run()
-        job = Job.objects.using("other").get()
-        assert (job.state, job.payload["args"]) == ("done", [examples.order.pk])
+        examples = page.run(through="def is_overloaded")
+        noop.enqueue_many([()] * 999)
+        assert not examples.is_overloaded("default")
+        noop.enqueue()
+        assert examples.is_overloaded("default")
+        Job.objects.all().delete()
+
+
+@pytest.mark.slow
+@pytest.mark.compat
+def test_second_backend_runs_job_in_its_own_database(settings) -> None:
+    default = settings.TASKS["default"]
+    settings.TASKS = {"default": default, "reports": {**default, "OPTIONS": {"DATABASE": "other"}}}
+    with transaction.atomic():
+        order = Order.objects.create(number="7", customer="Ada", amount=1)
+        transaction.on_commit(lambda: get_order_number.using(backend="reports").enqueue(order.pk))
+    call_command("runworker", "--backend", "reports", "--batch", verbosity=0)
+    job = Job.objects.using("other").get()
+    assert (job.state, job.payload["args"]) == ("done", [order.pk])
 
 
 @pytest.mark.slow
 @pytest.mark.compat
 def test_sharding_guide_examples_work(open_page) -> None:
-    with open_page("docs/howto/multiple-databases.md") as page:
-        examples = page.run()
-        run_jobs(using="other", raise_errors=True)
-        assert examples.result.wait(timeout=0).return_value == "7"
+    with open_page("docs/howto/scaling.md") as page:
+        examples = page.run(through="DATABASE_ROUTERS")
+        with examples.shard("other"), transaction.atomic(using="other"):
+            order = Order.objects.create(number="7", customer="Ada", amount=1)
+            result = get_order_number.enqueue(order.pk)
+        result.refresh()
+        assert result.database == "other"
+        page.run(through="runworker --database other")
+        with pytest.raises(ValueError, match="database"):
+            get_order_number.get_result(result.id)
+        with use_database(result.database):
+            assert get_order_number.get_result(result.id).return_value == "7"
         assert not Job.objects.using("default").exists()
 
 
@@ -160,8 +184,7 @@ def test_monitoring_examples_export_metrics_and_spans(open_page, rf, monkeypatch
         assert run_span.links[0].context.span_id == enqueue_span.context.span_id
 
 
-def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> None:
-    monkeypatch.setitem(admin.site._registry, Job, admin.site.get_model_admin(Job))  # Restored afterwards.
+def test_managing_jobs_guide_examples_work(open_page, order) -> None:
     create_job(pk=42, queue="emails", state="failed", finished_at="2026-01-01T00:00Z")
     with open_page("docs/howto/managing-jobs.md", create_thumbnail=Mock(), delete_thumbnails=Mock()) as page:
         examples = page.run(through="jobs retry 42")
@@ -179,15 +202,6 @@ def test_managing_jobs_guide_examples_work(open_page, order, monkeypatch) -> Non
         assert run_jobs(queue="default").cancelled
         examples.create_thumbnail.assert_called_once_with("a")
         examples.delete_thumbnails.assert_called_once_with(["a", "b"])
-
-        payload = {"args": [], "kwargs": {"diagnosis": "flu", "password": "secret", "name": "Ann"}}
-        redacted = admin.site.get_model_admin(Job).redact(payload)
-        assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
-
-
-def test_admin_reference_registers_jobs_with_custom_site(open_page) -> None:
-    with open_page("docs/reference/admin.md") as page:
-        assert page.run().operations_site.is_registered(Job)
 
 
 def test_celery_migration_guide_examples_work(open_page) -> None:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
@@ -18,6 +19,7 @@ import django_pgqueue
 from django_pgqueue import InvalidPayload, Snooze, operations
 from django_pgqueue.models import Event, Failure, Job, Queue, Rejection, Schedule
 from django_pgqueue.policies.schedules import Scheduler
+from django_pgqueue.redaction import REDACTED
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject.shop.models import Order, Receipt
 
@@ -366,8 +368,12 @@ def test_security_page_examples_work(open_page, mailoutbox, tmp_path, monkeypatc
     (tmp_path / "company").mkdir()
     (tmp_path / "company/jobs.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    with open_page("docs/topics/security.md") as page:
-        examples = page.run()
+    monkeypatch.setitem(admin.site._registry, Job, admin.site.get_model_admin(Job))  # Restored afterwards.
+    with open_page("docs/howto/security.md") as page:
+        examples = page.run(through="TASK_MODULES")
+        payload = {"args": [], "kwargs": {"diagnosis": "flu", "password": "secret", "name": "Ann"}}
+        redacted = admin.site.get_model_admin(Job).redact(payload)
+        assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
         examples.send_reset_token.enqueue(User.objects.create(username="ada", email="ada@example.com").pk)
         for path in ("os.system", "antigravity.fly"):
             Job.objects.create(task=path, payload={"args": ["true"], "kwargs": {}})
