@@ -31,7 +31,7 @@ from .blocks import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
-GUIDE = (ROOT / "docs/howto/migrating-from-django-tasks-db.md").read_text()
+GUIDE = (ROOT / "docs/recipes/migrating-from-django-tasks-db.md").read_text()
 SCRIPT = GUIDE.partition("```python\n")[2].partition("```")[0]
 
 LABEL = "django_tasks_database"
@@ -169,7 +169,7 @@ def test_abandoned_job_is_listed_and_moved_after_reset(
 ) -> None:
     old_id = enqueue_in_source(echo, "a")
     source_model.objects.update(status="RUNNING")
-    with open_page("docs/howto/migrating-from-django-tasks-db.md") as page:
+    with open_page("docs/recipes/migrating-from-django-tasks-db.md") as page:
         page.run()
     assert capsys.readouterr().out == f"{old_id} RUNNING {echo.module_path}\n"
     move_jobs()
