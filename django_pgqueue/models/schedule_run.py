@@ -1,4 +1,7 @@
-"""The `ScheduleRun` model, which keeps the recent runs of each schedule after their jobs are deleted."""
+"""The `ScheduleRun` model, which keeps the recent runs of each schedule after their jobs are deleted.
+
+Code that deletes jobs must copy their results to the runs, with `keep_run_results()` or `COPY_RUN_RESULTS`.
+"""
 
 from __future__ import annotations
 
