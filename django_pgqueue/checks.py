@@ -242,7 +242,7 @@ def _check_email_backend() -> Iterator[CheckMessage]:
             get_delivery_backend_class(options.get("using"))
             get_email_queue(options.get("queue_name"))
         except ImproperlyConfigured as error:
-            yield Error(str(error), hint="See docs/howto/email.md for examples.", id="django_pgqueue.E022")
+            yield Error(str(error), hint="See docs/topics/email.md for examples.", id="django_pgqueue.E022")
 
 
 def _check_queue_names_in_retention_options(alias: str, options: Options) -> Iterator[CheckMessage]:

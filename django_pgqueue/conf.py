@@ -82,7 +82,7 @@ class Options:
     #: The alias of the database that stores the jobs. By default, the database routers choose it.
     database: str | None = None
     #: Instead of `DATABASE`, the aliases of several databases that each store an independent queue. The database
-    #: routers choose one for each job. See [sharding](../howto/multiple-databases.md).
+    #: routers choose one for each job. See [sharding](../howto/scaling.md#one-queue-per-shard).
     databases: Sequence[str] = ()
     #: How long a claim lasts without a heartbeat.
     lease: timedelta = constants.LEASE.default
@@ -143,7 +143,7 @@ class Options:
     #: Whether workers enqueue the jobs of schedules. `False` on any backend turns off all of the project's
     #: schedules, for example on a staging site.
     schedules_enabled: bool = True
-    #: The dotted path of the email backend through which workers deliver [queued email](../howto/email.md). It is
+    #: The dotted path of the email backend through which workers deliver [queued email](../topics/email.md). It is
     #: not used with `MAILERS`.
     email_delivery_backend: str = SMTP_BACKEND_PATH
     #: The queue for the jobs of the email backend.

@@ -12,7 +12,7 @@ import os
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -27,6 +27,8 @@ DOCS = Path(__file__).resolve().parent
 SECTION = re.compile(
     r"(<!-- generated: python docs/generate\.py \(([\w ]+)\) -->).*?(<!-- end generated -->)", re.DOTALL
 )
+# commands.md describes these options once, by hand, instead of under each command or action.
+SHARED_OPTIONS = {"--all", "--by", "--database", "--dry-run", "--json", "--state", "--timeout"}
 
 
 def render_page(path: Path) -> str:
@@ -46,11 +48,13 @@ def render_backend_options() -> str:
     from django_pgqueue.conf import Options
 
     comments = get_attribute_comments(Options.__module__, Options.__name__)
-    rows = [
-        (f"`{option.name.upper()}`", format_default(getattr(Options(), option.name)), comments[option.name])
+    return format_list(
+        (
+            f"`{option.name.upper()}` ({format_default(getattr(Options(), option.name))})",
+            comments[option.name],
+        )
         for option in fields(Options)
-    ]
-    return format_table(("Option", "Default", "Description"), rows)
+    )
 
 
 def render_task_options() -> str:
@@ -58,17 +62,14 @@ def render_task_options() -> str:
     from django_pgqueue.tasks.options import TaskOptions
 
     comments = get_attribute_comments(TaskOptions.__module__, TaskOptions.__name__)
+    annotations = inspect.get_annotations(TaskOptions)
     overridable = inspect.signature(PgTask.using).parameters
-    rows = [
-        (
-            f"`{name}`",
-            f"`{annotation.__forward_arg__}`",
-            "Yes" if name in overridable else "No",
-            comments[name],
-        )
-        for name, annotation in inspect.get_annotations(TaskOptions).items()
-    ]
-    return format_table(("Option", "Type", "In `using()`", "Description"), rows)
+    options = format_list(
+        (f"`{name}` (`{annotation.__forward_arg__.removesuffix(' | None')}`)", comments[name])
+        for name, annotation in annotations.items()
+    )
+    fixed = format_names(name for name in annotations if name not in overridable)
+    return f"{options}\n\n`using()` accepts all of these except {fixed}."
 
 
 def render_demand_query() -> str:
@@ -87,27 +88,24 @@ def render_demand_query() -> str:
 
 def render_signals() -> str:
     comments = get_attribute_comments("django_pgqueue.signals")
-    return format_table(("Signal", "Description"), [(f"`{name}`", text) for name, text in comments.items()])
+    return format_list((f"`{name}`", text) for name, text in comments.items())
 
 
 def render_exceptions() -> str:
     from django_pgqueue import exceptions
 
-    rows = [
+    return format_list(
         (f"`{name}`", get_summary(cls))
         for name, cls in inspect.getmembers(exceptions, inspect.isclass)
         if cls.__module__ == exceptions.__name__
-    ]
-    return format_table(("Exception", "Description"), rows)
+    )
 
 
 def render_models() -> str:
-    rows = [
-        (f"`{model.__name__}`", get_summary(model), format_names(field.name for field in model._meta.fields))
-        for model in apps.get_app_config("django_pgqueue").get_models()
-        if not model._meta.proxy
-    ]
-    return format_table(("Model", "Description", "Fields"), sorted(rows))
+    models = apps.get_app_config("django_pgqueue").get_models()
+    return format_list(
+        sorted((f"`{model.__name__}`", get_summary(model)) for model in models if not model._meta.proxy)
+    )
 
 
 def render_commands() -> str:
@@ -116,40 +114,38 @@ def render_commands() -> str:
     blocks: list[str] = []
     for name in SUBCOMMANDS:
         blocks += render_command(name if name == "runworker" else f"pgqueue {name}", load_subcommand(name))
-    return "\n\n".join(blocks)
+    return "\n\n".join(block for block in blocks if block)
 
 
 def render_command(name: str, command: Any) -> Iterator[str]:
-    """Yield the Markdown blocks that describe one command."""
+    """Yield the Markdown blocks that describe one command, without what it shares with the others."""
+    from django_pgqueue.management.base import BasePgQueueCommand
+
     parser = command.create_parser("manage.py", name)
-    examples = [f"python manage.py {name} {example}".rstrip() for example in command.examples]
     yield f"## `{name}`"
     yield command.help
-    yield "\n".join(["```text", *examples, "```"])
     if actions := get_action_parsers(parser):
-        rows = [(f"`{action}`", subparser.description or "") for action, subparser in actions.items()]
-        yield format_table(("Action", "Description"), rows)
-        yield render_action_arguments(actions)
+        yield format_list(
+            (f"`{action}`", subparser.description or "") for action, subparser in actions.items()
+        )
+        yield "Arguments:"
+        yield format_list(describe_action_arguments(actions))
     else:
-        yield format_table(("Argument", "Description"), describe_arguments(parser))
-    yield format_table(("Exit status", "Meaning"), command.exit_codes.items())
+        yield format_list(describe_arguments(parser))
+    if statuses := sorted(command.exit_codes.items() - BasePgQueueCommand.exit_codes.items()):
+        yield "Exit statuses:"
+        yield format_list(statuses)
 
 
-def render_action_arguments(actions: dict[str, argparse.ArgumentParser]) -> str:
-    """Return a table that lists each argument with the actions that accept it."""
+def describe_action_arguments(actions: dict[str, argparse.ArgumentParser]) -> Iterator[tuple[str, str]]:
+    """Yield the usage and help of each argument, and name its actions unless most of the actions accept it."""
     accepted_by = defaultdict(list)
     for action, parser in actions.items():
         for argument in describe_arguments(parser):
             accepted_by[argument].append(action)
-    rows = []
     for (usage, description), names in accepted_by.items():
-        others = [action for action in actions if action not in names]
-        if len(others) >= len(names):
-            scope = format_names(names)
-        else:
-            scope = f"All except {format_names(others)}" if others else "All"
-        rows.append((usage, scope, description))
-    return format_table(("Argument", "Actions", "Description"), sorted(rows))
+        is_common = len(names) > len(actions) / 2
+        yield usage if is_common else f"{usage} ({format_names(names)})", description
 
 
 def get_arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
@@ -161,10 +157,12 @@ def get_action_parsers(parser: argparse.ArgumentParser) -> dict[str, argparse.Ar
 
 
 def describe_arguments(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """Yield the usage and help of each argument, except for Django's standard options."""
+    """Yield the usage and help of each argument, except for Django's standard options and the shared ones."""
     standard = {argument.dest for argument in get_arguments(BaseCommand().create_parser("", ""))}
     for argument in get_arguments(parser):
         if argument.dest in standard or argument.help == argparse.SUPPRESS:
+            continue
+        if SHARED_OPTIONS.intersection(argument.option_strings):
             continue
         value = "" if argument.nargs == 0 else argument.metavar or argument.dest.upper()
         usage = f"{', '.join(argument.option_strings)} {value}".strip()
@@ -186,7 +184,7 @@ def format_default(value: Any) -> str:
     if isinstance(value, timedelta):
         return format_duration(value)
     if is_dataclass(value):
-        return f"`{type(value).__name__}` (see description)"
+        return f"a `{type(value).__name__}`"
     return f'`"{value}"`' if isinstance(value, str) else f"`{value!r}`"
 
 
@@ -203,12 +201,8 @@ def format_names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def format_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    lines = []
-    for row in (headers, ["---"] * len(headers), *rows):
-        cells = (str(cell).replace("|", "\\|").replace("\n", " ") for cell in row)
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+def format_list(entries: Iterable[tuple[object, str]]) -> str:
+    return "\n".join(f"- {term}: {' '.join(description.split())}" for term, description in entries)
 
 
 if __name__ == "__main__":

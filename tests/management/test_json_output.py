@@ -1,4 +1,4 @@
-"""Tests that each command's `--json` prints exactly the keys in the reference."""
+"""Tests that each command's `--json` prints the expected keys, including those of the reference's sample."""
 
 from __future__ import annotations
 
@@ -11,23 +11,29 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 from django.db.models.functions import Now
-from django.utils.text import slugify
 
 from django_pgqueue.models import Failure, Worker
 from tests.project.docs.blocks import ROOT
 from tests.support.tools import new_job
 
-PAGE = (ROOT / "docs/reference/json-output.md").read_text()
-SECTIONS = {slugify(text.partition("\n")[0]): text for text in re.split(r"\n#+ ", PAGE)}
-
-
-def iter_documented_paths(anchor: str) -> Iterator[str]:
-    """Yield paths such as "queues.name". A link to another section means that the key contains those objects."""
-    for keys, description in re.findall(r"^\| (`.*?) \| (.*)", SECTIONS[anchor], re.MULTILINE):
-        for key in re.findall(r"`(\w+)`", keys):
-            yield key
-            if link := re.search(r"\(#(.*?)\)", description):
-                yield from (f"{key}.{path}" for path in iter_documented_paths(link[1]))
+PAGE = (ROOT / "docs/reference/commands.md").read_text()
+STATUS_KEYS = {
+    "at": "",
+    "problems": "severity kind subject text hint job_id",
+    "failures": "task kind exception_class count is_partial at job_id message",
+    "queues": (
+        "name health reason served_by is_paused paused_at paused_by resume_at concurrency ready running scheduled "
+        "blocked failed overdue expired has_count_timed_out oldest_due_age done_per_minute failure_rate"
+    ),
+    "workers": (
+        "id host pid version queues excluded pool concurrency health running prefetched memory_mb started_at "
+        "seen_at drain_requested_at"
+    ),
+}
+JOB_KEYS = (
+    "id task queue state priority attempts max_attempts generation unique_key enqueued_at run_after started_at "
+    "lease_until cancel_requested_at finished_at shown_state external_attempt payload headers"
+)
 
 
 def iter_printed_paths(value: Any) -> Iterator[str]:
@@ -41,17 +47,25 @@ def iter_printed_paths(value: Any) -> Iterator[str]:
                 yield from (f"{key}.{path}" for path in iter_printed_paths(item))
 
 
+def get_printed_paths(*args: str) -> set[str]:
+    """Run a subcommand with `--json`, and return paths such as "queues.name"."""
+    out = StringIO()
+    call_command("pgqueue", *args, "--json", stdout=out)
+    return set(iter_printed_paths(json.loads(out.getvalue())))
+
+
 @pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
-def test_commands_print_exactly_the_documented_keys() -> None:
+def test_commands_print_exactly_the_expected_keys() -> None:
     job_id = new_job(state="failed", generation=1, worker_ids=["w"], finished_at=Now())
     Failure.objects.create(job_id=job_id, generation=1, kind="error", task="shop.tasks.send")
     new_job()  # No worker serves its queue, which is a problem.
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=["emails"])
-    arguments = {"status": ["--timeout", "60"], "jobs list": ["--payload"]}
-    assert re.findall(r"^## `(.*)`", PAGE, re.MULTILINE) == list(arguments)
-    for command, args in arguments.items():
-        out = StringIO()
-        call_command("pgqueue", *command.split(), *args, "--json", stdout=out)
-        printed = set(iter_printed_paths(json.loads(out.getvalue())))
-        assert printed == set(iter_documented_paths(slugify(command))), command
+
+    status_paths = get_printed_paths("status", "--timeout", "60")
+    nested = {f"{parent}.{key}" for parent, keys in STATUS_KEYS.items() for key in keys.split()}
+    assert status_paths == {*STATUS_KEYS, *nested}
+    assert get_printed_paths("jobs", "list", "--payload") == set(JOB_KEYS.split())
+
+    (sample,) = re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL)
+    assert set(iter_printed_paths(json.loads(sample))) <= status_paths

@@ -154,13 +154,13 @@ def test_documented_thresholds_match_defaults() -> None:
         "--behind-after": "60",
         "--stuck-after": "300",
     }
-    reference = (ROOT / "docs/reference/health.md").read_text()
+    reference = (ROOT / "docs/reference/checks.md").read_text()
     units: dict[str, Any] = {
-        "s": timedelta(seconds=1),
-        "min": timedelta(minutes=1),
-        "h": timedelta(hours=1),
-        "times": 1,
+        "second": timedelta(seconds=1),
+        "minute": timedelta(minutes=1),
+        "hour": timedelta(hours=1),
+        "time": 1,
     }
-    documented = re.findall(r"(\d+) (\w+) \(`(\w+)`\)", reference)
+    documented = re.findall(r"(\d+)\s+(\w+?)s?\s+\(`(\w+)`\)", reference)
     assert {name: int(number) * units[unit] for number, unit, name in documented} == asdict(Thresholds())
-    assert set(re.findall(r"^\| `(\w+)` \|", reference, re.MULTILINE)) == set(PROBLEM_TITLES)
+    assert set(re.findall(r"^- `(\w+)`:", reference, re.MULTILINE)) == set(PROBLEM_TITLES)

@@ -105,7 +105,7 @@ def _format_overviews_as_json(overviews: dict[str, Overview | str]) -> str:
 
 
 def _serialize_overview(overview: Overview) -> dict[str, Any]:
-    """Name each key, so that a change to a class does not change the output. See docs/reference/json-output.md."""
+    """Name each key, so that a change to a class does not change the output."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
     return {

@@ -1,7 +1,7 @@
-"""The tables in docs/reference/attempts.md, for jobs with one attempt and with several.
+"""Which events use an attempt, for jobs with one attempt and with several.
 
-Some rows are tested elsewhere: a shutdown during a wait for the database and a lost session in test_reconnect.py, and
-lost claims and outcomes, early exits of children and missing event loops in tests/worker/.
+Some events are tested elsewhere: a shutdown during a wait for the database and a lost session in test_reconnect.py,
+and lost claims and outcomes, early exits of children and missing event loops in tests/worker/.
 """
 
 import signal
@@ -90,7 +90,7 @@ CHILD_DIES = {("plain", "die"): (Result("failed", 1, 1, ["crashed"]), Result("do
 
 
 @pools
-def test_each_way_for_a_task_to_end_gives_the_documented_result(harness: ProcessHarness, pool: str) -> None:
+def test_each_way_for_a_task_to_end_gives_the_expected_result(harness: ProcessHarness, pool: str) -> None:
     rows = ROWS | (CHILD_DIES if pool == "processes" else {})
     jobs = {row: [enqueue(harness, *row, attempts) for attempts in (ONE, SEVERAL)] for row in rows}
     start_worker(harness, pool, 2, "--prefetch", "0")  # The tasks misbehave only in their first generation.
