@@ -10,7 +10,7 @@ var Scorer = {
   objPrio: {},
   objPrioDefault: 0,
 
-  // Sphinx scores a page by its best word alone, so for "rate limit" every page with a "Limitations" heading
+  // Sphinx scores a page by its best word alone, so for "rate limit" every page with "limit" in a heading
   // would tie. Prefer the results whose title has more of the words, and then the guides.
   score([docName, title, anchor, description, score, filename, kind]) {
     if (kind === "object") return score;
