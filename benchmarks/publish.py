@@ -81,8 +81,8 @@ def render_rounds(results: Results) -> str:
 def render_summary(results: Results) -> str:
     rows = [
         (
-            library.title,
-            *(format_median(results, f"orm/{name}/{label}") for label in LABELS),
+            f"{library.title} {results.facts[name]}".strip(),
+            *(format_range(results.samples[f"orm/{name}/{label}"]) for label in LABELS),
             *(format_median(results, f"latency/{name}/{label}/p50") for label in LABELS),
             results.facts[f"{name} tuning"],
         )
@@ -90,8 +90,8 @@ def render_summary(results: Results) -> str:
     ]
     header = (
         "Queue",
-        "ORM job, defaults",
-        "ORM job, tuned",
+        "ORM jobs/s, defaults",
+        "ORM jobs/s, tuned",
         "Pick-up, defaults",
         "Pick-up, tuned",
         "Tuned workers",
@@ -118,20 +118,6 @@ def render_workloads(results: Results) -> str:
             rows.append((title, LIBRARIES[library].title, Tuning(count, options).describe(), result))
             title = ""
     return render_table(("Workload", "Queue", "Workers and options", "Result"), rows)
-
-
-def render_comparison(results: Results) -> str:
-    rows = [
-        (
-            f"{library.title} {results.facts[name]}".strip() if label == "defaults" else "",
-            "Defaults" if label == "defaults" else results.facts[f"{name} tuning"],
-            format_range(results.samples[f"orm/{name}/{label}"]),
-            format_median(results, f"latency/{name}/{label}/p95"),
-        )
-        for name, library in LIBRARIES.items()
-        for label in LABELS
-    ]
-    return render_table(("Queue", "Workers and options", "ORM jobs/s", "Pick-up, p95"), rows)
 
 
 def render_remote(results: Results) -> str:
@@ -176,35 +162,14 @@ def render_overhead(results: Results) -> str:
 
 
 def render_readme(results: Results) -> str:
-    def format_ratio(name: str, baseline: str) -> str:
-        return f"{median(results.ratios(name, baseline)):.2f}"
-
-    def format_celery_ratio(case: str) -> str:
-        return format_ratio(f"celery/celery-pgqueue/{case}", f"celery/celery/{case}")
-
-    pick_up = {name: format_median(results, f"latency/{name}/defaults/p50") for name in ("pgqueue", "celery")}
-    neighbor = {
-        name: format_median(results, f"workloads/neighbor/{name}") for name in WORKLOAD_CASES["neighbor"]
-    }
+    rate = round(results.median("orm/pgqueue/defaults"), -2)
+    pick_up = {name: results.median(f"latency/{name}/defaults/p50") for name in ("pgqueue", "celery")}
+    share = median(results.ratios("celery/celery-pgqueue/acks_late=False", "celery/celery/acks_late=False"))
     return (
-        f"Measured on one machine ({results.facts['CPU']}). By default, django_pgqueue runs four threads and keeps "
-        "their connections open, whereas most others reconnect for each job. *Tuned* means persistent connections "
-        f"and each queue's own worker options (ours: {results.facts['pgqueue tuning']}). Where we are behind:\n\n"
-        f"- **Pick-up.** With default options, an idle worker started a job in {pick_up['pgqueue']}, and Celery with "
-        f"Redis in {pick_up['celery']}.\n"
-        "- **Short Celery tasks.** With `--concurrency 2` and persistent connections, the chart's job ran at "
-        f"{format_celery_ratio('acks_late=False')} of its rate on Redis, or "
-        f"{format_celery_ratio('acks_late=True')} with `acks_late`. With a Redis result backend, the ratios were "
-        f"{format_celery_ratio('acks_late=False/results')} and {format_celery_ratio('acks_late=True/results')}. "
-        "Tasks of 5 to 200 ms, with a 1 ms network delay, kept four children busy for "
-        f"{results.median('workloads/mixed/celery-pgqueue'):.0f}% of the time, against "
-        f"{results.median('workloads/mixed/celery'):.0f}% on Redis.\n"
-        "- **Queries beside a job that computes.** With four slots and persistent connections, 20 queries took "
-        f"{neighbor['pgqueue']} in our threads, {neighbor['pgqueue-processes']} with `--pool processes`, and "
-        f"{neighbor['celery']} in Celery's processes.\n\n"
-        "The chart's job uses neither `complete()` nor `max_attempts=1`. With `--concurrency 1`, they reduced its "
-        f"rate to {format_ratio('overhead/complete', 'overhead/insert')} and "
-        f"{format_ratio('overhead/at most once', 'overhead/insert')} of the plain job's."
+        f"On a small machine ({results.facts['CPU']}), one worker with default settings ran about {rate:,.0f} short "
+        "jobs per second, so your tasks will usually set the pace. Celery with Redis is still ahead in two ways: it "
+        f"starts a job sooner ({pick_up['celery']:.0f} ms against {pick_up['pgqueue']:.0f} ms), and very short Celery "
+        f"tasks run here at about {share:.0%} of their speed on Redis (with two children and persistent connections)."
     )
 
 
@@ -240,7 +205,6 @@ SECTIONS = {
     "rounds": render_rounds,
     "summary": render_summary,
     "workloads": render_workloads,
-    "comparison": render_comparison,
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
