@@ -304,7 +304,7 @@ _DUPLICATE_EMAIL_HINT = (
     "An email is sent again if the worker stops between sending it and the next commit, even in `context.once()`. "
     "To send it at most once, register it with `transaction.on_commit()` inside `with context.complete():`. If a "
     "rare duplicate is acceptable, pass outbox=False. If your project uses the queue's email backend, send inside "
-    "that block instead, and restore that backend in the test: see 'Checking emails' in the testing guide."
+    "that block instead, and restore that backend in the test: see docs/topics/email.md."
 )
 _MISSING_EXTERNAL_HINT = (
     "An effect outside the database, such as an email or a payment, is lost if the worker crashes after a "

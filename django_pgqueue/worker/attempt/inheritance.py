@@ -2,7 +2,7 @@
 
 Django and the standard library keep much of their state in context variables. Each job has its own context, so that
 its language, time zone and other variables do not reach the next job. This module fills that context with what a
-management command would find. The workers guide lists the differences that remain.
+management command would find.
 """
 
 from __future__ import annotations
