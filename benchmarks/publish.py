@@ -165,11 +165,13 @@ def render_readme(results: Results) -> str:
     rate = round(results.median("orm/pgqueue/defaults"), -2)
     pick_up = {name: results.median(f"latency/{name}/defaults/p50") for name in ("pgqueue", "celery")}
     share = median(results.ratios("celery/celery-pgqueue/acks_late=False", "celery/celery/acks_late=False"))
+    cores = results.facts["CPU"].rpartition(", ")[2]
     return (
-        f"On a small machine ({results.facts['CPU']}), one worker with default settings ran about {rate:,.0f} short "
-        "jobs per second, so your tasks will usually set the pace. Celery with Redis is still ahead in two ways: it "
-        f"starts a job sooner ({pick_up['celery']:.0f} ms against {pick_up['pgqueue']:.0f} ms), and very short Celery "
-        f"tasks run here at about {share:.0%} of their speed on Redis (with two children and persistent connections)."
+        f"On {cores}, one worker with default settings ran about {rate:,.0f} short jobs per second, so your tasks "
+        "will usually set the pace. Celery with Redis starts a job sooner "
+        f"({pick_up['celery']:.0f} ms against {pick_up['pgqueue']:.0f} ms), and very short Celery tasks run here at "
+        f"about {share:.0%} of their speed on Redis (with two children and persistent connections). In our default "
+        "threads, a task that computes also slows the others, so run such tasks with `--pool processes`."
     )
 
 
