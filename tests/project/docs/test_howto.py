@@ -204,19 +204,15 @@ def test_managing_jobs_guide_examples_work(open_page, order) -> None:
         examples.delete_thumbnails.assert_called_once_with(["a", "b"])
 
 
-def test_celery_migration_guide_examples_work(open_page) -> None:
-    with open_page("docs/topics/celery.md") as page:
-        examples = page.run()
-        examples.email_receipt(42)
-        assert_enqueued(examples.send_receipt, 42)
-
-
 def test_celery_page_examples_work_when_called_directly(open_page, order) -> None:
     with open_page("docs/topics/celery.md") as page:
         examples = page.run()
         examples.add_late_fee(order.pk)
         examples.create_receipt(order.pk)
         assert Receipt.objects.get().order.amount == order.amount + 5
+
+        examples.email_receipt(42)
+        assert_enqueued(examples.send_receipt, 42)
 
 
 def test_troubleshooting_commands_find_and_cancel_running_job(open_page, capsys) -> None:
