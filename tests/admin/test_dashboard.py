@@ -14,7 +14,8 @@ from django.utils import timezone
 
 from django_pgqueue.admin import dashboard
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
-from tests.admin.helpers import get_page_text
+from django_pgqueue.monitoring.overview import RECENT_RERUNS
+from tests.admin.helpers import capture_queries, get_page_text
 from tests.support.databases import build_database_url
 from tests.support.incident import create_incident
 
@@ -150,6 +151,11 @@ def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuse
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
     assert "No alerts" in text
     assert not re.findall("snapshot|None|Failed attempts|Oldest jobs", text)
+
+
+def test_dashboard_does_not_query_reclaimed_jobs(superuser_client):
+    start = RECENT_RERUNS.partition("%")[0]
+    assert not [sql for sql in capture_queries(superuser_client, DASHBOARD_URL) if start in sql]
 
 
 def test_worker_list_shows_excluded_queues(superuser_client):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from datetime import timedelta
+from html import unescape
 from io import StringIO
 
 import pytest
@@ -12,7 +13,7 @@ from django.test import Client
 from django_pgqueue import operations
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.history import MAX_HISTORY_ROWS
-from django_pgqueue.worker.attempt.loader import NoMatchingTask, postpone_job_without_matching_task
+from django_pgqueue.worker.attempt.loader import ArgumentMismatch, postpone_job_without_matching_task
 from testproject import consumer
 from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
 from tests.admin.test_speed import count_buffers
@@ -20,17 +21,17 @@ from tests.support.history import get_history_summary, load_job_history
 from tests.support.tools import claim_one, new_job, save_outcome_batch
 
 JOBS = "/admin/django_pgqueue/job/"
-ERROR = "TypeError: the plan is missing"
+ERROR = "TypeError: the <b>plan</b> is missing"
 
 
 def make_ready() -> None:
     Job.objects.update(state="ready", run_after="2000-01-01T00:00Z")
 
 
-def postpone(times: int) -> None:
+def postpone(times: int, reason: str = ERROR) -> None:
     for _ in range(times):
         make_ready()
-        error = NoMatchingTask(TypeError(), ERROR)
+        error = ArgumentMismatch(TypeError(), reason)
         outcome = postpone_job_without_matching_task(
             error, claim_one(), grace=timedelta(hours=1), using="default"
         )
@@ -38,7 +39,9 @@ def postpone(times: int) -> None:
 
 
 def get_listed_summary(client: Client) -> str:
-    return get_row_cells(client.get(JOBS), Job.objects.get())["task_summary"]
+    page = client.get(JOBS)
+    assert ERROR not in page.content.decode()
+    return unescape(get_row_cells(page, Job.objects.get())["task_summary"])
 
 
 @pytest.mark.essential
@@ -54,6 +57,7 @@ def test_error_is_shown_first_while_job_is_postponed(superuser_client: Client, t
     call_command("pgqueue", "jobs", "explain", str(job_id), stdout=(output := StringIO()))
 
     assert str(page.context["state_summary"][0]).startswith(ERROR)
+    assert ERROR in unescape(get_page_text(page)) and ERROR not in page.content.decode()
     assert output.getvalue().splitlines()[1].startswith(ERROR)
     assert "not recorded" not in output.getvalue() and "no recorded outcome" not in output.getvalue()
     assert ERROR in get_listed_summary(superuser_client)
@@ -78,6 +82,16 @@ def test_repeated_postponements_are_one_timeline_entry(superuser_client: Client)
     assert (len(chart.lanes), chart.omitted_attempts) == (3, 0)
     assert "13 × no matching task" in get_page_text(page)
     assert "not recorded" not in get_page_text(page)
+
+
+def test_changed_error_replaces_the_previous_one(superuser_client: Client) -> None:
+    job_id = new_job()
+    for reason in ["ImportError: it was renamed", ERROR] * 3:
+        postpone(2, reason)
+        page = superuser_client.get(f"{JOBS}{job_id}/change/")
+        assert str(page.context["state_summary"][0]).startswith(reason)
+        assert reason in get_listed_summary(superuser_client)
+        assert [entry.detail for entry in page.context["timeline"][2:]] == [reason]
 
 
 @pytest.mark.parametrize("how", ["failed", "snoozed", "retried"])
@@ -107,7 +121,7 @@ def test_error_needs_permission_to_view_events(make_staff_client: Callable[..., 
     postpone(2)
     client = make_staff_client("view_job", "view_failure")
     assert ERROR not in get_listed_summary(client)
-    assert ERROR not in get_page_text(client.get(f"{JOBS}{job_id}/change/"))
+    assert ERROR not in unescape(client.get(f"{JOBS}{job_id}/change/").content.decode())
     assert ERROR in get_listed_summary(make_staff_client("view_job", "view_event"))
 
 

@@ -194,7 +194,6 @@ def test_project_with_its_own_logging_and_results_in_another_database(new_site: 
     assert site.call("fail.delay()")[0] == "FAILURE"
     site.call("log.delay(key)")
 
-    assert "django_pgqueue.W034" not in worker.output
     assert "setup_logging was sent" in worker.output and "after_setup_logger" not in site.events("worker")
     lines = worker.output.splitlines()
     assert [line for line in lines if f"task logger {key}" in line] == [

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sys
 from datetime import timedelta
+from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from django.core.management import call_command
+from django.db import OperationalError, connection
 from django.db.models import F
 
 from django_pgqueue import task
@@ -156,6 +159,37 @@ def test_job_with_mismatched_arguments_fails_only_after_a_grace_period(old_task,
     assert "'language'" in failure.message
 
 
+def test_changed_error_is_recorded_and_logged_without_restarting_grace_period(monkeypatch, caplog) -> None:
+    job = Job.objects.create(task=MISSING)
+    run_worker()
+    assert Event.objects.get().note.startswith("ImportError")
+
+    monkeypatch.setattr(sys.modules[THIS_MODULE], "not_written_yet", negate, raising=False)
+    for _ in range(2):
+        advance_time(timedelta(minutes=7))
+        run_worker()
+    note = Event.objects.get().note
+    (record,) = [record for record in caplog.records if getattr(record, "event", "") == "argument_mismatch"]
+    assert note.startswith("TypeError") and record.getMessage().endswith(note)
+
+    advance_time(timedelta(minutes=1))
+    run_worker()
+    assert job.failures.get().exception_class == "builtins.TypeError"
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize("path", [MISSING, "testproject.shop.gone.send", negate.module_path])
+def test_failure_without_matching_task_names_no_location(path: str, caplog) -> None:
+    job = Job.objects.create(task=path)
+    run_worker()
+    advance_time(HOUR)
+    run_worker()
+    call_command("pgqueue", "jobs", "explain", str(job.pk), stdout=(output := StringIO()))
+    for text in (output.getvalue(), "\n".join(caplog.messages)):
+        assert job.failures.get().message.splitlines()[0] in text
+        assert "raised in" not in text.lower()
+
+
 # Grace period
 
 
@@ -185,6 +219,29 @@ def test_job_with_unknown_task_fails_only_after_a_grace_period() -> None:
     assert retry(job_id).changed
     assert try_postpone(claim_one())
     assert Event.objects.filter(job_id=job_id, kind=EventKind.UNKNOWN_TASK).count() == 2
+
+
+def test_changed_error_leaves_other_events_alone() -> None:
+    job_id = new_job()
+    for kind in (EventKind.UNKNOWN_TASK, EventKind.SNOOZED, EventKind.UNKNOWN_TASK):
+        Event.objects.create(job_id=job_id, generation=0, kind=kind, note="old")
+    Event.objects.create(job_id=job_id + 1, generation=0, kind=EventKind.UNKNOWN_TASK, note="old")
+    assert try_postpone(claim_one())
+    assert [event.note for event in Event.objects.order_by("pk")] == ["old", "old", "not here", "old"]
+
+
+def test_job_is_postponed_and_fails_even_if_changed_error_cannot_be_saved() -> None:
+    def refuse_update(execute, sql, *args):
+        if sql.startswith('UPDATE "django_pgqueue_event"'):
+            raise OperationalError("canceling statement due to lock timeout")
+        return execute(sql, *args)
+
+    Event.objects.create(job_id=new_job(), generation=0, kind=EventKind.UNKNOWN_TASK, note="old")
+    with connection.execute_wrapper(refuse_update):
+        assert try_postpone(claim_one())
+        advance_time(HOUR)
+        assert not try_postpone(claim_one())
+    assert Event.objects.get().note == "old"
 
 
 @pytest.mark.parametrize("how", ["failed", "snoozed", "released"])
