@@ -23,6 +23,8 @@ _TRACEBACK_START = re.compile(
 _FRAME = re.compile(r'^(?:  \| )?  File "(.+)", line (\d+)', re.MULTILINE)
 # The worker that stored a traceback may have had another Python installation than this process.
 _LIBRARY_PATH = re.compile(r"(site|dist)-packages|/lib(64)?/python3|^<")
+# This frame only imports the task. If the task was renamed, the traceback has no other frame.
+_IMPORT_STRING_PATH = re.compile(r"django[/\\]utils[/\\]module_loading\.py$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +114,9 @@ def find_task_line(text: str) -> tuple[str, str] | None:
     If the project is installed like a library, return the first frame, which is the task's.
     """
     frames = [
-        frame for frame in _FRAME.findall(_TRACEBACK_START.split(text)[-1]) if not _is_worker_file(frame[0])
+        (path, line)
+        for path, line in _FRAME.findall(_TRACEBACK_START.split(text)[-1])
+        if not (_is_worker_file(path) or _IMPORT_STRING_PATH.search(path))
     ]
     in_project = [frame for frame in frames if not _LIBRARY_PATH.search(frame[0])]
     return next(iter(in_project[-1:] or frames), None)

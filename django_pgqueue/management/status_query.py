@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from typing import TypeVar
 
 from django.core.management.base import CommandParser
 from django.db import DatabaseError, InterfaceError
 
-from ..conf import Thresholds
 from ..constants import STATUS_TIMEOUT
 from ..monitoring.databases import query_databases
-from ..monitoring.overview import Overview, overview
 from .base import add_database_option, format_database_error
+
+T = TypeVar("T")
 
 
 def add_status_query_options(parser: CommandParser) -> None:
@@ -27,23 +28,15 @@ def add_status_query_options(parser: CommandParser) -> None:
 
 
 def fetch_status_of_databases(
-    queues: Sequence[str] | None = None,
-    /,
-    *,
-    thresholds: Thresholds | None = None,
-    aliases: Sequence[str],
-    timeout: timedelta,
-) -> dict[str, Overview | str]:
-    """Fetch a status overview of the given queues (by default, all) from each database, by alias.
+    query: Callable[[str], T], *, aliases: Sequence[str], timeout: timedelta
+) -> dict[str, T | str]:
+    """Call `query` with each database alias, and return its results by alias.
 
     The value is an error message if the database raises an error or does not respond within `timeout`.
     """
-    results = query_databases(
-        lambda using: overview(queues, thresholds=thresholds, using=using), aliases, timeout=timeout
-    )
     return {
-        alias: result if isinstance(result, Overview) else _format_error(result, alias)
-        for alias, result in results.items()
+        alias: _format_error(result, alias) if isinstance(result, Exception) else result
+        for alias, result in query_databases(query, aliases, timeout=timeout).items()
     }
 
 

@@ -60,8 +60,8 @@ class Event(models.Model):
 def select_postponement(value: models.Expression | models.F) -> Subquery:
     """Return an expression for a query on unfinished jobs that reads `value` from each job's UNKNOWN_TASK event.
 
-    Workers record only the first of a series of postponements. The expression is NULL if there is no such event, or
-    if the job has since run or been retried.
+    A series of postponements has one event, with the time of the first and the error of the latest. The expression
+    is NULL if there is no such event, or if the job has since run or been retried.
     """
     failed_since = Failure.objects.filter(job_id=OuterRef("job_id"), generation__gt=OuterRef("generation"))
     events = Event.objects.filter(

@@ -55,7 +55,6 @@ class Overview:
         workers: The registered workers, most recently seen first.
         failures: The last hour's failures, grouped by task and cause.
         more_failures: Whether `failures` covers only the newest of the hour's failures.
-        reruns: Up to five jobs that were reclaimed in the last hour after a worker lost its lease.
         snapshot: The database's oldest snapshot, which holds back VACUUM.
         problems: The problems found, critical problems first.
     """
@@ -71,7 +70,6 @@ class Overview:
     workers: tuple[WorkerStatus, ...]
     failures: tuple[FailureGroup, ...]
     more_failures: bool
-    reruns: tuple[ReclaimedJob, ...]
     snapshot: OldestDatabaseSnapshot
     problems: tuple[Problem, ...]
 
@@ -155,7 +153,6 @@ def overview(
         workers=tuple(worker_statuses),
         failures=tuple(failures),
         more_failures=any(group.is_partial for group in failures),
-        reruns=tuple(_fetch_recently_reclaimed_jobs(using)),
         snapshot=snapshot,
         problems=health.sort_problems_by_severity(problems),
     )
@@ -269,7 +266,8 @@ RECENT_RERUNS = """
 """
 
 
-def _fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
+def fetch_recently_reclaimed_jobs(using: str) -> Iterator[ReclaimedJob]:
+    """Yield up to five jobs that were reclaimed in the last hour after a worker lost its lease."""
     params: dict[str, Any] = {"over": HOUR, "most": MAX_SCANNED_ROWS, "jobs": MAX_RERUNS}
     for row in fetch_all(RECENT_RERUNS, params, using):
         yield ReclaimedJob(**dict(zip(ReclaimedJob.__dataclass_fields__, row, strict=True)))

@@ -149,10 +149,10 @@ def test_report_names_privilege_needed_to_see_oldest_transaction() -> None:
         holder="", name="", since=None, transactions=0, all_sessions_visible=False
     )
     assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_report_sections(
-        build_report_sections(replace(data, snapshot=hidden)), 80
+        build_report_sections(replace(data, snapshot=hidden), []), 80
     )
     visible = replace(hidden, holder="session", name="42 shop psql", since=data.at - MINUTE, transactions=7)
-    text = render_report_sections(build_report_sections(replace(data, snapshot=visible)), 200)
+    text = render_report_sections(build_report_sections(replace(data, snapshot=visible), []), 200)
     assert "session 42 shop psql, for 1 min 0 s, 7 transactions; other roles: unknown" in text
 
 

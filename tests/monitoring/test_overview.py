@@ -14,6 +14,7 @@ from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring.health import Severity
+from django_pgqueue.monitoring.overview import fetch_recently_reclaimed_jobs
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
 from tests.support.task_stats import get_histogram_bucket_index
 
@@ -44,7 +45,8 @@ def get_queue_overview(name: str) -> Any:
 @pytest.mark.essential
 def test_empty_queue_has_no_problems() -> None:
     found = operations.overview()
-    assert (found.problems, found.workers, found.failures, found.reruns) == ((), (), (), ())
+    assert (found.problems, found.workers, found.failures) == ((), (), ())
+    assert not list(fetch_recently_reclaimed_jobs("default"))
     assert {queue.health for queue in found.queues} == {"idle"}
 
 
@@ -165,7 +167,7 @@ def test_list_of_rerun_jobs_has_no_duplicates() -> None:
     for action in ("renew", "complete", "complete"):
         Rejection.objects.create(job_id=job.pk, action=action, **rejection_fields)
     Rejection.objects.create(job_id=10**12, action="fail", **rejection_fields)  # A deleted job.
-    gone, known = operations.overview().reruns
+    gone, known = fetch_recently_reclaimed_jobs("default")
     assert (gone.job_id, gone.task) == (10**12, "")
     assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
     assert gone.reason.endswith("its failure report was rejected 4.0 s later")
@@ -176,7 +178,7 @@ def test_job_reclaimed_after_lease_expiry_is_listed_as_rerun() -> None:
     again, exhausted = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
     for job in (again, exhausted):
         Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
-    (rerun,) = operations.overview().reruns
+    (rerun,) = fetch_recently_reclaimed_jobs("default")
     assert (rerun.job_id, rerun.is_rejected) == (again.pk, False)
     assert rerun.reason == "generation 1 did not finish before its lease expired"
 

@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from django.utils import translation
 
-from ... import conf
+from ... import conf, operations
 from ...constants import HEALTH_THRESHOLD, STATUS_TIMEOUT
 from ...log import escape_unprintable
 from ...monitoring.health import (
@@ -123,9 +123,9 @@ class Command(BasePgQueueCommand):
 
 def _check_health(options: dict[str, Any]) -> tuple[ExitCode, str]:
     names = parse_queue_names("--queue-name", options["queue_name"])
+    thresholds = _parse_thresholds(options)
     overviews = fetch_status_of_databases(
-        names,
-        thresholds=_parse_thresholds(options),
+        lambda using: operations.overview(names, thresholds=thresholds, using=using),
         aliases=get_database_aliases(options["database"]),
         timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
     )

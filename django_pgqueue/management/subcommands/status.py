@@ -5,22 +5,23 @@ from __future__ import annotations
 import sys
 import textwrap
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from shutil import get_terminal_size
-from typing import Any
+from typing import Any, TypeAlias
 
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.color import Style, no_style
 from django.utils import translation
 from django.utils.formats import number_format
 
+from ... import operations
 from ...constants import STATUS_TIMEOUT
 from ...formatting import format_duration, format_timings
 from ...log import escape_unprintable
-from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, Severity
-from ...monitoring.overview import Overview
+from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, ReclaimedJob, Severity
+from ...monitoring.overview import Overview, fetch_recently_reclaimed_jobs
 from ...monitoring.status import (
     MAX_FAILURE_GROUPS,
     FailureGroup,
@@ -51,6 +52,7 @@ _SEVERITY_ORDER = (
     QueueHealth.UNKNOWN,
     QueueHealth.IDLE,
 )
+_Status: TypeAlias = tuple[Overview, list[ReclaimedJob]]
 
 
 class Command(BasePgQueueCommand):
@@ -67,39 +69,40 @@ class Command(BasePgQueueCommand):
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the status of each database, and fail if a database is unavailable."""
-        overviews = fetch_status_of_databases(
+        statuses = fetch_status_of_databases(
+            lambda using: (operations.overview(using=using), list(fetch_recently_reclaimed_jobs(using))),
             aliases=get_database_aliases(options["database"]),
             timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
         )
-        errors = {alias: error for alias, error in overviews.items() if isinstance(error, str)}
-        if errors and len(overviews) == 1:
+        errors = {alias: error for alias, error in statuses.items() if isinstance(error, str)}
+        if errors and len(statuses) == 1:
             raise CommandError(*errors.values(), returncode=1)
         self.stdout.write(
-            _format_overviews_as_json(overviews) if options["json"] else self._render_databases(overviews)
+            _format_overviews_as_json(statuses) if options["json"] else self._render_databases(statuses)
         )
         if errors:
             raise CommandError(f"These databases are unavailable: {', '.join(errors)}.", returncode=1)
 
-    def _render_databases(self, overviews: dict[str, Overview | str]) -> str:
+    def _render_databases(self, statuses: Mapping[str, _Status | str]) -> str:
         """Render each database's report, or its error."""
         style = self.style if self.stdout.isatty() else None
         reports = []
-        for alias, overview in overviews.items():
-            if isinstance(overview, Overview):
-                text = render_report_sections(build_report_sections(overview), _get_output_width(), style)
+        for alias, status in statuses.items():
+            if isinstance(status, str):
+                text = f"UNAVAILABLE  {status}"
             else:
-                text = f"UNAVAILABLE  {overview}"
-            if len(overviews) > 1:
+                text = render_report_sections(build_report_sections(*status), _get_output_width(), style)
+            if len(statuses) > 1:
                 text = f"{self.style.MIGRATE_HEADING(f'DATABASE  {alias}')}\n{text}"
             reports.append(text)
         return "\n\n".join(reports)
 
 
-def _format_overviews_as_json(overviews: dict[str, Overview | str]) -> str:
+def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
     """Return a single database's overview, or an object with each database's overview or error."""
     by_alias = {
-        alias: {"error": overview} if isinstance(overview, str) else _serialize_overview(overview)
-        for alias, overview in overviews.items()
+        alias: {"error": status} if isinstance(status, str) else _serialize_overview(status[0])
+        for alias, status in statuses.items()
     }
     return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
 
@@ -148,7 +151,7 @@ class StatusReportSection:
     rows: Sequence[Sequence[str]] = ()
 
 
-def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
+def build_report_sections(overview: Overview, reruns: list[ReclaimedJob]) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
     yield _build_problem_section(overview)
     yield from _build_queue_sections(overview)
@@ -161,8 +164,8 @@ def build_report_sections(overview: Overview) -> Iterator[StatusReportSection]:
             yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
     yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
-    if overview.reruns:
-        yield _build_reclaimed_jobs_section(overview)
+    if reruns:
+        yield _build_reclaimed_jobs_section(reruns, overview.at)
     yield StatusReportSection(
         heading=_format_heading(
             "OLDEST SNAPSHOT", _describe_oldest_database_snapshot(overview.snapshot, overview.at)
@@ -307,16 +310,16 @@ def _describe_failure(group: FailureGroup) -> str:
     return escape_unprintable(f"{name}: {group.message}" if group.message else name)
 
 
-def _build_reclaimed_jobs_section(overview: Overview) -> StatusReportSection:
+def _build_reclaimed_jobs_section(reruns: list[ReclaimedJob], now: datetime) -> StatusReportSection:
     header = ("JOB", "WHEN", "TASK", "REASON")
     rows = [
         (
             str(rerun.job_id),
-            _format_age(overview.at - rerun.at),
+            _format_age(now - rerun.at),
             escape_unprintable(rerun.task or "(deleted)"),
             escape_unprintable(f"{rerun.worker}: {rerun.reason}"),
         )
-        for rerun in overview.reruns
+        for rerun in reruns
     ]
     return StatusReportSection(heading="RECLAIMED JOBS", header=header, rows=rows)
 
