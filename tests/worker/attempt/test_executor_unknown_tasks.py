@@ -232,7 +232,7 @@ def test_changed_error_leaves_other_events_alone() -> None:
 
 def test_job_is_postponed_and_fails_even_if_changed_error_cannot_be_saved() -> None:
     def refuse_update(execute, sql, *args):
-        if sql.startswith('UPDATE "django_pgqueue_event"'):
+        if sql.startswith('UPDATE "django_pgqueue_event" SET "note"'):
             raise OperationalError("canceling statement due to lock timeout")
         return execute(sql, *args)
 
