@@ -361,8 +361,7 @@ class ScheduleSyncChecker:
                 else "Schedule %s has not been saved to the database, so it will not run."
             )
             module = declaration.task.rpartition(".")[0]
-            discovered = tuple(f"{name}." for name in get_discovered_module_names())
-            is_found_by_migrate = declaration.task.startswith(discovered) or any(
+            is_found_by_migrate = module in get_discovered_module_names() or any(
                 name == declaration.name for _alias, name, _entry in iter_schedule_settings()
             )
             message = f"{problem} Run `%s` with the current code.%s"

@@ -255,16 +255,14 @@ def test_worker_warns_once_about_each_unsaved_schedule(
     ("module", "options", "advice"),
     [
         ("testproject.shop.tasks", {}, ""),
-        ("testproject.shop.tasks.reports", {}, ""),
-        ("company.jobs", {"TASK_MODULES": ["company"]}, ""),
         ("company.jobs", {"TASK_MODULES": ["company.jobs"]}, ""),
         ("company.jobs", {"SCHEDULES": {"new": {}}}, ""),
-        ("company.jobs", {}, " If that does not help, add 'company.jobs' to TASK_MODULES first."),
         (
             "company.jobs",
-            {"TASK_MODULES": ["company.job"]},
+            {"TASK_MODULES": ["company"]},  # Importing a package does not import its modules.
             " If that does not help, add 'company.jobs' to TASK_MODULES first.",
         ),
+        ("company.jobs", {}, " If that does not help, add 'company.jobs' to TASK_MODULES first."),
     ],
 )
 def test_unsaved_schedule_warning_suggests_task_modules_only_if_migrate_may_miss_it(

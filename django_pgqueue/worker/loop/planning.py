@@ -32,9 +32,8 @@ class JobWithExpiredLease(NamedTuple):
 
     key: LeaseKey
     needs_isolation: bool  # The job has lost two leases, including the expired one.
-    needs_slot: (
-        bool  # The job has one attempt left or is reserved, so it cannot spare the one that a reclaim counts.
-    )
+    # The job has one attempt left or is reserved, so it cannot spare the one that a reclaim counts.
+    needs_slot: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
