@@ -494,13 +494,13 @@ def explain_why_job_was_requeued(
 def _get_repeated_claims_template(all_started: bool, claims: int, earlier_count: int) -> str:
     if earlier_count > MAX_LISTED_REASONS and earlier_count < claims - 1:
         return _(
-            "Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Latest outcome: {why}."
+            "Claimed {count} times. Outcomes of the previous {shown} attempts: {reasons}. Of those, the last: {why}."
         )
     if earlier_count > MAX_LISTED_REASONS:
         return (
-            _("Ran {count} times. Earlier outcomes: {reasons}. Latest outcome: {why}.")
+            _("Ran {count} times. Earlier outcomes: {reasons}. Of those, the last: {why}.")
             if all_started
-            else _("Claimed {count} times. Earlier outcomes: {reasons}. Latest outcome: {why}.")
+            else _("Claimed {count} times. Earlier outcomes: {reasons}. Of those, the last: {why}.")
         )
     if claims == 2:
         return _("Ran twice: {why}.") if all_started else _("Claimed twice: {why}.")

@@ -107,6 +107,11 @@ def test_status_report_fits_terminal_width(
 
 
 @pytest.mark.essential
+def test_error_with_several_lines_is_shown_as_one(incident: None) -> None:
+    Failure.objects.update(message="Full.\nTry again.")
+    assert "Full. Try again." in run_status().partition("FAILURES")[2]
+
+
 def test_empty_queue_reports_no_alerts() -> None:
     text = run_status()
     assert text.splitlines()[0].endswith("no alerts")

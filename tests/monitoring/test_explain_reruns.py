@@ -107,7 +107,7 @@ def test_many_attempts_are_summarized_with_last_outcome() -> None:
     newer = expire_and_reclaim(lost)
     consumer.complete(lost)
     assert get_history_summary(job_id)[1] == (
-        "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Latest outcome:"
+        "Claimed 6 times. Earlier outcomes: 4 × error, 1 × lease expired. Of those, the last:"
         " the lease of generation 5 expired at T;"
         " its completion by box-1 was rejected N s after the job was claimed again."
     )

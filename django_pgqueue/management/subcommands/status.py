@@ -307,7 +307,8 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
 
 def _describe_failure(group: FailureGroup) -> str:
     name = group.cause.removeprefix("builtins.")
-    return escape_unprintable(f"{name}: {group.message}" if group.message else name)
+    message = group.message.replace("\n", " ")
+    return escape_unprintable(f"{name}: {message}" if message else name)
 
 
 def _build_reclaimed_jobs_section(reruns: list[ReclaimedJob], now: datetime) -> StatusReportSection:
