@@ -29,6 +29,7 @@ from .revocations import record_revocations
 ACTOR = "celery"
 MAX_LISTED_JOBS = 1000
 REVOKE_BATCH_SIZE = 100
+_IS_RESERVED = Q(state=State.RUNNING, attempts=0)
 
 # The replacements for the commands that are not supported.
 ALTERNATIVES = {
@@ -107,16 +108,14 @@ def count_due_jobs(queue: str) -> int:
 def purge(queue: str) -> int:
     """Cancel the Celery jobs that are waiting in a queue, and return their number."""
     using = get_backend().database
-    return call_with_database(
-        partial(_cancel_waiting_jobs, _get_jobs(using).filter(queue=queue), report=False), using
-    )
+    jobs = _get_jobs(using).filter(queue=queue, state__in=WAITING_STATES)
+    return call_with_database(partial(_cancel_unstarted_jobs, jobs, report=False), using)
 
 
-def _cancel_waiting_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
+def _cancel_unstarted_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
     # The lock keeps a job from starting first, in which case cancelling would terminate it.
     with transaction.atomic(using=jobs.db):
-        waiting = jobs.filter(state__in=WAITING_STATES).select_for_update(skip_locked=True)
-        ids = list(waiting.values_list("pk", flat=True))
+        ids = list(jobs.select_for_update(skip_locked=True).values_list("pk", flat=True))
         if not report:  # Only a chord's members, which cannot be retried, must still be reported.
             others = Job.objects.using(jobs.db).filter(pk__in=ids).exclude(payload__has_key="retry_refusal")
             skip_callbacks_on_cancellation(others)
@@ -138,7 +137,7 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
             batch = celery_ids[start : start + REVOKE_BATCH_SIZE]
             matches = [Q(headers__contains={EXTERNAL_ID_HEADER: celery_id}) for celery_id in batch]
             jobs = _get_jobs(using).filter(reduce(or_, matches))
-            _cancel_waiting_jobs(jobs)
+            _cancel_unstarted_jobs(jobs.filter(Q(state__in=WAITING_STATES) | _IS_RESERVED))
             for pk, headers in jobs.filter(state=State.RUNNING).values_list("pk", "headers"):
                 running_id = (headers or {})[EXTERNAL_ID_HEADER]
                 running_ids.add(running_id)
@@ -244,8 +243,8 @@ COMMANDS: dict[str, Callable[..., Reply]] = {
     "terminate": partial(_revoke, terminate=True),
     "revoke_by_stamped_headers": _revoke_by_stamps,
     "ping": lambda **kwargs: lambda worker, using: {"ok": "pong"},
-    "active": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=Q(attempts__gt=0), safe=safe),
-    "reserved": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=Q(attempts=0), safe=safe),
+    "active": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=~_IS_RESERVED, safe=safe),
+    "reserved": lambda safe=False, **kwargs: partial(_list_claimed_jobs, which=_IS_RESERVED, safe=safe),
     "scheduled": _list_scheduled_jobs,
     "active_queues": lambda **kwargs: _list_queues,
     "registered": lambda **kwargs: _list_task_names,

@@ -57,4 +57,4 @@ def test_reserved_tasks_are_listed_and_can_be_revoked_but_not_purged(
         assert site.wait_for_note(each, "task_revoked")["terminated"] is False
         assert site.events(each) == ["task_revoked"]
         assert [job.state for job in site.wait_for_jobs(each)] == ["cancelled"]
-    assert site.failures(site.jobs("terminated")[0].id) == []
+        assert site.failures(site.jobs(each)[0].id) == []
