@@ -305,7 +305,7 @@ def export(tenant: int) -> None: ...
 def notify(tenant: int) -> None: ...
 
 
-@task(limit=Limit("payments", concurrency=1))
+@task(limit=Limit("card-gateway", concurrency=1))
 def charge(tenant: int) -> None: ...
 
 
@@ -315,7 +315,7 @@ def charge(tenant: int) -> None: ...
         (rebuild, f"{__name__}.rebuild"),
         (export, f"{__name__}.export:tenant-7"),
         (notify, f"{__name__}.notify:tenant-7"),
-        (charge, "payments"),
+        (charge, "card-gateway"),
     ],
 )
 def test_explain_shows_the_key_that_overrides_a_limit(limited: Any, key: str) -> None:
