@@ -110,7 +110,7 @@ def test_key_job_list_columns_are_visible_at_every_screen_width(
 def test_pages_have_one_menu_on_a_desktop_and_a_phone(sample_incident: Incident, page: Page) -> None:
     for url in ("", "job/", f"job/{sample_incident.ran_twice}/history/", f"worker/{ALIVE}/change/"):
         page.goto(url)
-        link = page.locator("a[href$='/django_pgqueue/rejection/']")
+        link = page.locator("a[href$='/django_pgqueue/limitstate/']")
         assert link.count() == 1, url
         for width in (375, 1280):
             page.set_viewport_size({"width": width, "height": 800})
