@@ -106,12 +106,12 @@ def test_status_report_fits_terminal_width(
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
 
-@pytest.mark.essential
 def test_error_with_several_lines_is_shown_as_one(incident: None) -> None:
     Failure.objects.update(message="Full.\nTry again.")
     assert "Full. Try again." in run_status().partition("FAILURES")[2]
 
 
+@pytest.mark.essential
 def test_empty_queue_reports_no_alerts() -> None:
     text = run_status()
     assert text.splitlines()[0].endswith("no alerts")
