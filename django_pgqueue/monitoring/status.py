@@ -502,15 +502,20 @@ def fetch_failure_groups(
 
 
 # Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. Jobs are
-# found by primary key, and later failures through the index on failure.job_id.
+# found by primary key, and later failures through the index on failure.job_id. These are scalar subqueries, because
+# with the stale statistics that follow a burst of failures, a join can read a whole table for each row.
 FAILED_JOBS = """
-    SELECT newest.task, newest.exception_class, newest.kind, array_agg(j.id ORDER BY j.id)
-    FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
-          WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
-    JOIN django_pgqueue_job AS j ON j.id = newest.job_id AND j.state = 'failed'
-    WHERE newest.created_at > statement_timestamp() - %(over)s::interval
-      AND NOT EXISTS (SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.id > newest.id)
-    GROUP BY newest.task, newest.exception_class, newest.kind
+    SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)
+    FROM (
+        SELECT DISTINCT ON (job_id) *
+        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
+              WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
+        WHERE created_at > statement_timestamp() - %(over)s::interval
+        ORDER BY job_id, id DESC
+    ) AS latest
+    WHERE (SELECT j.state = 'failed' FROM django_pgqueue_job AS j WHERE j.id = latest.job_id)
+      AND (SELECT bool_and(f.id <= latest.id) FROM django_pgqueue_failure AS f WHERE f.job_id = latest.job_id)
+    GROUP BY task, exception_class, kind
 """
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.db import connection, transaction
 from django.test import Client
 from django.utils import timezone
 
@@ -104,6 +105,30 @@ def test_retrying_failure_group_retries_jobs_with_same_task_and_exception(
     assert [row.failed for row in done.context["rows"]] == [0, 1, 0]
     again = superuser_client.post(first, {"post": "yes"}, follow=True)
     assert "This group has no failed jobs left to retry." in get_page_text(again)
+
+
+def count_rows_read() -> int:
+    """Return how many rows the current transaction has read from tables."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables")
+        return int(cursor.fetchone()[0])
+
+
+@pytest.mark.django_db(transaction=True)  # A rollback would leave the statistics to later tests.
+def test_grouping_reads_each_row_a_few_times_despite_stale_statistics(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    """After a burst of failures, PostgreSQL still expects the tables to be empty until it analyzes them."""
+    with transaction.atomic():
+        create_failure(make_job("failed")).job.delete()
+        connection.cursor().execute("ANALYZE django_pgqueue_job, django_pgqueue_failure")
+        for _ in range(200):
+            create_failure(make_job("failed"))
+        before = count_rows_read()
+        page = superuser_client.get(GROUPS)
+        rows_read = count_rows_read() - before
+    assert [row.failed for row in page.context["rows"]] == [200]
+    assert 200 <= rows_read <= 200 * 10
 
 
 def test_period_filter_excludes_older_failures(superuser_client: Client, make_job: MakeJob) -> None:
