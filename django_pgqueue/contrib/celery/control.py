@@ -138,7 +138,11 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
             matches = [Q(headers__contains={EXTERNAL_ID_HEADER: celery_id}) for celery_id in batch]
             jobs = _get_jobs(using).filter(reduce(or_, matches))
             _cancel_unstarted_jobs(jobs.filter(Q(state__in=WAITING_STATES) | _IS_RESERVED))
-            for pk, headers in jobs.filter(state=State.RUNNING).values_list("pk", "headers"):
+            # A reserved job whose cancellation has been requested can no longer start.
+            running = jobs.filter(state=State.RUNNING).exclude(
+                _IS_RESERVED, cancel_requested_at__isnull=False
+            )
+            for pk, headers in running.values_list("pk", "headers"):
                 running_id = (headers or {})[EXTERNAL_ID_HEADER]
                 running_ids.add(running_id)
                 if running_id in ids_to_terminate:

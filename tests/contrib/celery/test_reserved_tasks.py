@@ -50,6 +50,11 @@ def test_reserved_tasks_are_listed_and_can_be_revoked_but_not_purged(
 
     assert site.run("app.control.purge()") == 0
     site.run("app.control.revoke('revoked'); app.control.revoke('terminated', terminate=True)")
+    assert site.run("[app.AsyncResult(each).state for each in ids]", ids=ids) == [
+        "REVOKED",
+        "REVOKED",
+        "PENDING",
+    ]
     site.open_gate("gate")
 
     assert [site.wait_for_result(each)[0] for each in ids] == ["REVOKED", "REVOKED", "SUCCESS"]
