@@ -108,7 +108,7 @@ def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
 
 
 def _serialize_overview(overview: Overview) -> dict[str, Any]:
-    """Name each key, so that a change to a class does not change the output."""
+    """Return the overview as JSON data. The keys are listed here, so that a new attribute does not add one."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
     return {
