@@ -502,7 +502,7 @@ def fetch_failure_groups(
 
 
 # Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. Jobs are
-# found by primary key, and later failures through the index on failure.job_id. These are scalar subqueries, because
+# found by primary key, and later failures through the index on failure.job_id. Both lookups are scalar subqueries:
 # with the stale statistics that follow a burst of failures, a join can read a whole table for each row.
 FAILED_JOBS = """
     SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)

@@ -122,13 +122,14 @@ def test_grouping_reads_each_row_a_few_times_despite_stale_statistics(
     with transaction.atomic():
         create_failure(make_job("failed")).job.delete()
         connection.cursor().execute("ANALYZE django_pgqueue_job, django_pgqueue_failure")
-        for _ in range(200):
-            create_failure(make_job("failed"))
+        # With only a few pages, scanning a table would be cheaper than using its index.
+        jobs = Job.objects.bulk_create(Job(task=SEND_TASK, state="failed") for _ in range(2000))
+        Failure.objects.bulk_create(Failure(job=job, generation=1, kind="error") for job in jobs)
         before = count_rows_read()
         page = superuser_client.get(GROUPS)
         rows_read = count_rows_read() - before
-    assert [row.failed for row in page.context["rows"]] == [200]
-    assert 200 <= rows_read <= 200 * 10
+    assert [row.failed for row in page.context["rows"]] == [len(jobs)]
+    assert len(jobs) <= rows_read <= 10 * len(jobs)
 
 
 def test_period_filter_excludes_older_failures(superuser_client: Client, make_job: MakeJob) -> None:
