@@ -501,20 +501,23 @@ def fetch_failure_groups(
     return groups, next((int(total) for *_, total in rows), 0)
 
 
-# Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. Jobs are
-# found by primary key, and later failures through the index on failure.job_id. Both lookups are scalar subqueries:
-# with the stale statistics that follow a burst of failures, a join can read a whole table for each row.
+# Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. With the stale
+# statistics after a burst of failures, a join can scan a whole table for each failure. CASE therefore keeps IN from
+# becoming a join, so that the failed jobs in the range are read once. bool_and() checks that no later failure exists.
 FAILED_JOBS = """
-    SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)
-    FROM (
+    WITH latest AS (
         SELECT DISTINCT ON (job_id) *
         FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
               WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
         WHERE created_at > statement_timestamp() - %(over)s::interval
         ORDER BY job_id, id DESC
-    ) AS latest
-    WHERE (SELECT j.state = 'failed' FROM django_pgqueue_job AS j WHERE j.id = latest.job_id)
-      AND (SELECT bool_and(f.id <= latest.id) FROM django_pgqueue_failure AS f WHERE f.job_id = latest.job_id)
+    )
+    SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)
+    FROM latest
+    WHERE CASE WHEN job_id IN (
+        SELECT id FROM django_pgqueue_job
+        WHERE state = 'failed' AND id BETWEEN (SELECT min(job_id) FROM latest) AND (SELECT max(job_id) FROM latest)
+    ) THEN (SELECT bool_and(f.id <= latest.id) FROM django_pgqueue_failure AS f WHERE f.job_id = latest.job_id) END
     GROUP BY task, exception_class, kind
 """
 
