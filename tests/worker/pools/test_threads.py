@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import logging
 import queue
 import threading
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -36,6 +39,35 @@ def test_each_job_runs_once_within_concurrency_limit(make_harness: MakeHarness) 
     assert (len(concurrency_samples), max(concurrency_samples)) == (500, 3)
     harness.wait(lambda: sorted(harness.ended) == list(range(500)), "each job has one outcome")
     harness.wait(lambda: harness.pool.free_slots == 3, "every slot is free")
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+def test_consecutive_failures_do_not_keep_each_other_alive(
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    """A traceback leads to the slot's frames, which refer to the outcome of the slot's previous job."""
+    for name in ("django_pgqueue", "django.tasks", "django_tasks"):  # Captured records would keep the errors.
+        caplog.set_level(logging.CRITICAL, logger=name)
+    harness = make_harness(1)
+    errors: weakref.WeakSet[Exception] = weakref.WeakSet()
+
+    class Declined(Exception):
+        pass
+
+    def fail() -> None:
+        errors.add(error := Declined())
+        raise error
+
+    async def afail() -> None:
+        fail()
+
+    for _ in range(20):
+        (job,) = harness.submit(afail if is_async else fail)
+        harness.wait(harness.registry.pop_pending_outcomes, "the outcome is pending")
+        harness.registry.remove([job.lease])
+    gc.collect()
+    assert job.outcome.cause in errors
+    assert len(errors) <= 3
 
 
 def test_pool_uses_additional_threads_only_when_jobs_block(
