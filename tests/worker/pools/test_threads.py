@@ -49,6 +49,7 @@ def test_consecutive_failures_do_not_keep_each_other_alive(
     for name in ("django_pgqueue", "django.tasks", "django_tasks"):  # Captured records would keep the errors.
         caplog.set_level(logging.CRITICAL, logger=name)
     harness = make_harness(1)
+    harness.max_attempts = 1  # The slot remembers only such jobs.
     errors: weakref.WeakSet[Exception] = weakref.WeakSet()
 
     class Declined(Exception):
