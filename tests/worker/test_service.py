@@ -194,6 +194,28 @@ def test_background_thread_stops_waiting_when_woken_or_stopped() -> None:
     assert service.wait(60)
 
 
+@pytest.mark.parametrize("method", ["stop", "wake"])
+def test_heartbeat_responds_to_request_that_arrives_as_wait_times_out(method: str) -> None:
+    """Between heartbeats, the thread's wait times out every second to save the progress of jobs."""
+    heartbeat = Heartbeat(using="default", name="", interval_seconds=60, get_jobs=list, get_worker_row=dict)
+    wakeup = heartbeat.service.wakeup
+    wait_count = 0
+
+    def wait(seconds: float) -> bool:
+        nonlocal wait_count
+        wait_count += 1
+        if wait_count == 1:
+            getattr(heartbeat, method)()  # After the timeout, but before the thread has resumed.
+            return False
+        assert wakeup.is_set(), "The request was lost."
+        return True
+
+    with mock.patch.object(wakeup, "wait", wait):
+        heartbeat._wait_for_next_heartbeat()
+    assert wait_count == 2
+    assert not wakeup.is_set()
+
+
 @pytest.mark.slow
 @pytest.mark.compat
 def test_heartbeat_connect_timeout_is_shorter_than_lease() -> None:
