@@ -108,7 +108,7 @@ def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
 
 
 def _serialize_overview(overview: Overview) -> dict[str, Any]:
-    """Return the overview as JSON data. The keys are listed here, so that a new attribute does not add one."""
+    """Return the overview as JSON data. Explicit keys keep the output stable when a class gains attributes."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
     return {
