@@ -112,10 +112,30 @@ def test_worker_that_was_paused_beyond_its_lease_starts_no_job(harness: ProcessH
         stale.freeze()
         other = harness.worker("--prefetch", "0")
         harness.wait_all_done(304)
-    stale.thaw()
-    harness.wait(lambda: all(map(harness.rejections, ids)), "the worker has noticed its lost leases")
+        stale.thaw()
+        # The slot is still blocked, so it cannot release the jobs before the heartbeat tries to renew them.
+        harness.wait(lambda: all(map(harness.rejections, ids)), "the worker has noticed its lost leases")
     harness.wait(lambda: (1, 2, "start", "superseded") in harness.rejections(ids[0]), harness.logs)
     stop(stale, other)
+    assert_no_attempt_was_lost(harness, ids, ran=ids)
+
+
+@both_pools
+def test_paused_worker_starts_no_job_while_its_heartbeat_reconnects(
+    harness: ProcessHarness, pool: str
+) -> None:
+    stale, ids = reserve_jobs(harness, pool)
+    with block_next_start(harness, stale):
+        harness.wait_all_done(301)
+        stale.freeze()
+        harness.terminate_once_connected(stale, "heartbeat")
+        other = harness.worker("--prefetch", "0")
+        harness.wait_all_done(304)
+    stop(other)
+    stale.thaw()
+    harness.wait(lambda: (1, 2, "start", "superseded") in harness.rejections(ids[0]), harness.logs)
+    harness.wait_state(harness.enqueue("hold", "gate"), "done")  # The slot has moved past the reserved jobs.
+    stop(stale)
     assert_no_attempt_was_lost(harness, ids, ran=ids)
 
 
