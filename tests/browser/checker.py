@@ -109,6 +109,7 @@ class PageChecker:
         """Check accessibility and overflow at desktop and phone widths, in light and dark mode."""
         from axe_playwright_python.base import AXE_SCRIPT
 
+        self.page.wait_for_load_state()
         self.page.evaluate(AXE_SCRIPT)
         self.check_keyboard_access()
         for (width, height), scheme, rules in DISPLAY_MODES:

@@ -95,7 +95,8 @@ def test_failed_job_is_found_by_email_address_in_its_arguments(
     page, job_id, email = checker.page, sample_incident.one_of_the_failed, "grace@example.com"
     Job.objects.filter(pk=job_id).update(payload={"args": [], "kwargs": {"to": email}})
     checker.open("/admin/django_pgqueue/")
-    page.get_by_role("link", name="Failed", exact=True).click()
+    with page.expect_navigation():
+        page.get_by_role("link", name="Failed", exact=True).click()
     page.fill("#searchbar", email)
     with page.expect_navigation():
         page.keyboard.press("Enter")

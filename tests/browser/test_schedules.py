@@ -42,7 +42,8 @@ def test_schedule_list_is_not_clipped_at_1440_pixels(
 def test_manual_run_appears_in_recent_runs(checker: PageChecker) -> None:
     page = checker.page
     checker.open(get_schedule_url(create_schedule()))
-    page.get_by_role("button", name="Run now").click()
+    with page.expect_navigation():
+        page.get_by_role("button", name="Run now").click()
     assert "manual" in page.get_by_role("group", name="Recent runs").inner_text()
     checker.check_page()
     assert not checker.problems, "\n".join(checker.problems)
