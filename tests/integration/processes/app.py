@@ -17,6 +17,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-watcher`: Prevent the watchdog process from starting.
 - `shorten-NAME`: Set the process pool's timeout constant NAME to one second.
 - `no-sweep`: Disable the periodic scan for blocked jobs.
+- `keep-prefetched`: Release a prefetched job after it has waited 600 seconds for a slot, instead of five.
 - `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
 - `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
@@ -75,7 +76,8 @@ class ProcessesConfig(AppConfig):
 
             # On a busy machine, a prefetched job could be released while it waits for a slot. That would add
             # a generation that the tests do not expect.
-            replace_attribute(planning, "MAX_PREFETCH_WAIT_SECONDS", 5.0)
+            seconds = 600.0 if "keep-prefetched" in FAULTS else 5.0
+            replace_attribute(planning, "MAX_PREFETCH_WAIT_SECONDS", seconds)
         if "rare-polls" in FAULTS:
             from django_pgqueue.worker.loop import reclaimer
 

@@ -2,11 +2,15 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any
 
 import pytest
+from django.db import transaction
 
 from django_pgqueue import operations
+from django_pgqueue.jobs.claim import claim
+from django_pgqueue.models import Job
 from tests.support.harness import TASKS, ProcessHarness, Worker
 
 JOBS = "django_pgqueue_job"
@@ -16,12 +20,14 @@ pytestmark = pytest.mark.slow
 both_pools = pytest.mark.parametrize("pool", ["threads", "processes"])
 
 
-def reserve_jobs(harness: ProcessHarness, pool: str, *flags: str) -> tuple[Worker, list[int]]:
+def reserve_jobs(
+    harness: ProcessHarness, pool: str, *flags: str, faults: str = "keep-prefetched"
+) -> tuple[Worker, list[int]]:
     """Return a worker whose only slot waits for "gate", and the IDs of three jobs that it has reserved."""
     with harness.after_short_jobs():
         harness.enqueue("hold_first", "gate", priority=1)
         ids = [harness.enqueue("mark", max_attempts=1) for _ in range(3)]
-    worker = harness.worker("--pool", pool, "--concurrency", "1", *flags)
+    worker = harness.worker("--pool", pool, "--concurrency", "1", *flags, faults=faults)
     harness.wait_note("started")
     harness.wait(lambda: harness.count(JOBS, RESERVED) == 3, harness.logs)
     return worker, ids
@@ -70,9 +76,15 @@ def test_cancelled_jobs_never_start_even_if_a_slot_has_taken_one(harness: Proces
 
 
 @both_pools
-def test_paused_queue_gets_its_jobs_back(harness: ProcessHarness, pool: str) -> None:
-    worker, ids = reserve_jobs(harness, pool)
+@pytest.mark.parametrize("reason", ["long wait", "pause"])
+def test_paused_queue_gets_its_jobs_back(harness: ProcessHarness, pool: str, reason: str) -> None:
+    """A worker reads pauses when it claims or finds an expired lease. Until then, only a long wait releases jobs."""
+    worker, ids = reserve_jobs(harness, pool, faults="keep-prefetched" if reason == "pause" else "")
     operations.pause_queue("default")
+    if reason == "pause":
+        with transaction.atomic():  # The worker must never see this job ready.
+            Job.objects.create(task=f"{TASKS}.noop", priority=1)
+            assert claim(worker="dead", lease=timedelta(seconds=1))
     harness.wait_state(ids[-1], "ready")
     harness.open("gate")
     harness.wait_note("ended")
@@ -124,6 +136,7 @@ def test_worker_that_was_paused_beyond_its_lease_starts_no_job(harness: ProcessH
 def test_paused_worker_starts_no_job_while_its_heartbeat_reconnects(
     harness: ProcessHarness, pool: str
 ) -> None:
+    """The heartbeat waits before it reconnects, so the slot usually notices the lost leases first."""
     stale, ids = reserve_jobs(harness, pool)
     with block_next_start(harness, stale):
         harness.wait_all_done(301)
