@@ -153,6 +153,16 @@ def test_dashboard_hides_diagnostic_sections_when_there_are_no_problems(superuse
     assert not re.findall("snapshot|None|Failed attempts|Oldest jobs", text)
 
 
+def test_dashboard_claims_only_that_there_are_no_alerts_when_a_few_jobs_have_failed(superuser_client):
+    for _ in range(3):
+        job = Job.objects.create(task="app.tasks.fails", state="failed", finished_at=timezone.now())
+        Failure.objects.create(job=job, generation=1, kind="error", task=job.task)
+    text = get_page_text(superuser_client.get(DASHBOARD_URL))
+    assert "Failed 3 " in text
+    assert "No alerts" in text
+    assert "No problems" not in text
+
+
 def test_dashboard_does_not_query_reclaimed_jobs(superuser_client):
     start = RECENT_RERUNS.partition("%")[0]
     assert not [sql for sql in capture_queries(superuser_client, DASHBOARD_URL) if start in sql]

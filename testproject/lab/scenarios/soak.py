@@ -232,7 +232,7 @@ class SoakRun:
         """Kill a busy worker, and wait for the other workers to recover its jobs before starting an idle replacement.
 
         Args:
-            single_attempts: Kill the worker during a burst of jobs with max_attempts=1, which it must not prefetch.
+            single_attempts: Kill the worker during a burst of jobs with max_attempts=1, which it may reserve.
         """
         facts = self._stage.observer
         seat = self._stage.random.choice(self._chaos.workers)
