@@ -1,7 +1,7 @@
 """Public operations that pause and resume queues and limit their concurrency.
 
 Queue names must match `@task(queue_name=…)` exactly, except that `*` alone means all queues. Workers apply a
-change within a few seconds.
+change before they claim more jobs, but may cache the previous settings for a few seconds.
 """
 
 from __future__ import annotations
