@@ -270,7 +270,7 @@ class PgQueueBackend(BaseTaskBackend):
 
         Args:
             result: The job's result.
-            force: End a running job immediately. A task in a thread stops at its next query or `context.check()`.
+            force: Whether to end a running job immediately, without letting its task clean up.
             by: The actor to record in the job's events.
 
         Returns:

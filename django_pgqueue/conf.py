@@ -123,8 +123,8 @@ class Options:
     health_thresholds: Mapping[str, Any] | None = None
     #: The maximum duration of an attempt, or `None` for no limit. See the `timeout` option of `@task`.
     timeout: timedelta | None = constants.TIMEOUT.default
-    #: How long a job may clean up after its timeout, before the worker terminates it. With zero, the job is
-    #: terminated at the timeout.
+    #: How long a job may clean up after its timeout or its cancellation, before the worker terminates it. With zero,
+    #: the job is terminated immediately. With `--pool threads`, it applies only to timeouts.
     timeout_grace: timedelta = constants.TIMEOUT_GRACE.default
     #: The dotted paths of `Middleware` subclasses that apply to all of the backend's jobs, outermost first.
     middleware: Sequence[str] = ()
@@ -132,7 +132,7 @@ class Options:
     #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
     #: The dotted path of a function that each child of the process pool calls before `django.setup()`. See
-    #: [child processes](../topics/workers.md#what-a-job-inherits).
+    #: [child processes](../topics/workers.md#sharing-memory-between-child-processes).
     child_initializer: str | None = None
     #: How long a job waits for a worker that has its task, and whose version of the task accepts the job's
     #: arguments, before it fails.

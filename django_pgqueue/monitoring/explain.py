@@ -300,9 +300,7 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
         template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
     yield _build_history_message(template, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
-        template = _(
-            "{who} requested cancellation at {at}. The task will see the request when it next checks."
-        )
+        template = _("{who} requested cancellation at {at}.")
         yield _build_history_message(template, who=_get_cancelling_actor(records), at=job.cancel_requested_at)
 
 

@@ -222,7 +222,7 @@ def build_cancel_operation(
     """Build the operation that cancels waiting jobs and asks running jobs to stop.
 
     `claims` says which running jobs to stop: any, those whose claim is the one that was selected, or none. With
-    `force`, any running job is interrupted instead of stopping when it next checks for cancellation.
+    `force`, any running job is terminated without a chance to clean up.
     """
     params = {"force": force, "claims": "any" if force else claims}
     return CancelOperation(statement=CANCEL, states=UNFINISHED_STATES, params=params)

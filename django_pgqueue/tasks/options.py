@@ -75,10 +75,11 @@ class TaskOptions(TypedDict, total=False):
     backoff: RetryPolicy | None
     #: Exceptions that fail the job without a retry.
     no_retry_on: tuple[type[BaseException], ...]
-    #: The maximum duration of an attempt. Defaults to `TIMEOUT`. In a thread, the task stops only at a query or
-    #: `context.check()`, and other code can overlap its retry. For a hard limit, use `--pool processes`.
+    #: The maximum duration of an attempt. Defaults to `TIMEOUT`. With `--pool threads`, the task stops only at a
+    #: query or `context.check()`, and other code can overlap its retry.
     timeout: timedelta | None
-    #: How long a job may clean up after its timeout, before it is terminated. Defaults to `TIMEOUT_GRACE`.
+    #: How long a job may clean up after its timeout or its cancellation, before it is terminated. Defaults to
+    #: `TIMEOUT_GRACE`.
     timeout_grace: timedelta | None
     #: How long a claim lasts without a heartbeat. Defaults to the worker's lease duration.
     lease: timedelta | None

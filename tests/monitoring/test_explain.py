@@ -81,10 +81,7 @@ def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
     claim_one("box-1")
     assert get_history_summary(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
     operations.cancel(job_id, by="anna")
-    assert (
-        get_history_summary(job_id)[1]
-        == "anna requested cancellation at T. The task will see the request when it next checks."
-    )
+    assert get_history_summary(job_id)[1] == "anna requested cancellation at T."
     expire(job_id)
     assert (
         get_history_summary(job_id)[0]

@@ -110,7 +110,7 @@ if not once.exists():
     (tmp_path / f"{module}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     allow_task_modules(settings, module)
-    loader = TaskLoader(Options(), on_unknown=lambda task, reason: pytest.fail(reason))
+    loader = TaskLoader(Options(), on_unknown=lambda task, reason: pytest.fail(reason), is_child=False)
     claimed_job = make_claimed_job(make_lease_for_queue("default")._replace(task=f"{module}.send"))
     with pytest.raises(INTERRUPTIONS):
         loader.load_task(claimed_job)

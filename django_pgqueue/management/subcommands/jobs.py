@@ -196,7 +196,7 @@ class Command(BasePgQueueCommand):
         parsers["cancel"].add_argument(
             "--force",
             action="store_true",
-            help="End running jobs immediately, instead of waiting for their next context.check().",
+            help="End running jobs immediately, without letting their tasks clean up.",
         )
         filters.add_new_queue_and_priority_options(parsers["move"])
 
