@@ -170,8 +170,7 @@ def render_readme(results: Results) -> str:
         f"On {cores}, one worker with default settings ran about {rate:,.0f} short jobs per second, so your tasks "
         "will usually set the pace. Celery with Redis starts a job sooner "
         f"({pick_up['celery']:.0f} ms against {pick_up['pgqueue']:.0f} ms), and very short Celery tasks run here at "
-        f"about {share:.0%} of their speed on Redis (with two children and persistent connections). In our default "
-        "threads, a task that computes also slows the others, so run such tasks with `--pool processes`."
+        f"about {share:.0%} of their speed on Redis (with two children and persistent connections)."
     )
 
 

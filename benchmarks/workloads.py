@@ -48,13 +48,13 @@ CASES = {
         "pgqueuer": Case("pgqueuer", "--threads 4 --batch-size 2 --max-concurrent-tasks 4"),
     },
     "neighbor": {
-        "pgqueue": Case("pgqueue", ""),
+        "pgqueue": Case("pgqueue", "--pool threads"),
         "pgqueue-processes": Case("pgqueue", "--pool processes --concurrency 4"),
         "celery": Case("celery", "--concurrency 4"),
         "pgqueuer": Case("pgqueuer", "--threads 4"),
     },
     "async": {
-        "pgqueue": Case("pgqueue", "--concurrency 200"),
+        "pgqueue": Case("pgqueue", "--pool threads --concurrency 200"),
         "pgqueuer": Case("pgqueuer", "--max-concurrent-tasks 200"),
     },
     "mixed": {

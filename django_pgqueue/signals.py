@@ -49,8 +49,8 @@ worker_stopping = Signal()
 #: Sent in the worker's main process after it has shut down. Argument: `worker`.
 worker_stopped = Signal()
 
-#: Sent in each process that runs jobs, before its first job. That is the worker's own process with the thread pool,
-#: and every child with the process pool. Argument: `worker`.
+#: Sent in each process that runs jobs, before its first job. That is every child process, or the worker's own process
+#: with `--pool threads`. Argument: `worker`.
 worker_process_started = Signal()
 
 #: Sent in each process that runs jobs, when it is about to exit, unless it is killed. Argument: `worker`.

@@ -233,9 +233,15 @@ def worker_process(database_url: str, tmp_path: Path) -> Iterator[Callable[..., 
 
 
 @pytest.fixture
-def harness(database_url: str, tmp_path: Path) -> Iterator[ProcessHarness]:
+def pool_flags(request: pytest.FixtureRequest) -> tuple[str, ...]:
+    """Return the flags that select the thread pool for a test that is marked `threads`."""
+    return ("--pool", "threads") if request.node.get_closest_marker("threads") else ()
+
+
+@pytest.fixture
+def harness(database_url: str, tmp_path: Path, pool_flags: tuple[str, ...]) -> Iterator[ProcessHarness]:
     """Yield a ProcessHarness for the test database. Its workers are killed at teardown."""
-    harness = ProcessHarness(database_url, tmp_path / "stage")
+    harness = ProcessHarness(database_url, tmp_path / "stage", pool_flags)
     try:
         yield harness
     finally:

@@ -110,6 +110,7 @@ def _start_unfenced_worker(name: str, folder: Path) -> Process:
 
 
 def _start_fenced_worker(name: str, folder: Path) -> WorkerProcess:
-    flags = f"--queue-name receipts --concurrency 1 --lease {LEASE.seconds} --worker-id {name}"
+    # In a child process, the job would continue while the demo pauses its worker.
+    flags = f"--queue-name receipts --pool threads --concurrency 1 --lease {LEASE.seconds} --worker-id {name}"
     env = {**os.environ, "SHOP_FILES": str(folder)}
     return WorkerProcess(*flags.split(), log=folder / f"{name}.log", env=env, name=name, manage=MANAGE)

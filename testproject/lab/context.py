@@ -139,7 +139,9 @@ class ScenarioContext:
         child = environment(via or self.target, self.target, options)
         worker = self._children.worker(name, *flags, *more, env={**child, **(env or {})})
         if not quiet:
-            self.record.event(f"{name} started: runworker --concurrency {concurrency} --lease {lease:g}")
+            self.record.event(
+                f"{name} started: runworker --pool {pool} --concurrency {concurrency} --lease {lease:g}"
+            )
         if wait:
             worker.wait_working()
         return worker

@@ -90,9 +90,10 @@ def test_running_batch_worker_inside_transaction_raises_helpful_error() -> None:
 
 
 @pytest.mark.slow
-def test_thread_started_by_job_does_not_block_exit(harness: ProcessHarness) -> None:
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_thread_started_by_job_does_not_block_exit(harness: ProcessHarness, pool: str) -> None:
     job = harness.enqueue("tests.worker.tasks.leave_a_thread")
-    worker = harness.worker(wait=False)
+    worker = harness.worker("--pool", pool, wait=False)
     harness.wait_state(job, "done")
     worker.stop()
     assert worker.wait(10) == 0, worker.output

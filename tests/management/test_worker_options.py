@@ -1,6 +1,7 @@
 """Tests for parsing and validating the options of `runworker`."""
 
 import re
+import sys
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ INVALID_VALUES = {
     "--max-idle": ["0", "-1", "abc", "", "nan", "inf", str(10**12)],
     "--prefetch": ["-1", "1.5", "abc", "", "nan", str(10**12)],
     "--max-memory": ["0", "-1", "1.5", "abc", "", "nan", "10", str(10**12)],
-    "--max-tasks-per-child": ["0", "-1", "1.5", "abc", "", "nan", str(10**12), "100"],
+    "--max-tasks-per-child": ["0", "-1", "1.5", "abc", "", "nan", str(10**12)],
     "--lease": ["0", "-1", "abc", "", "nan", "inf", str(10**12), "0.01"],
     "--interval": ["0", "-1", "abc", "", "nan", "inf", str(10**12)],
     "--shutdown-timeout": ["-1", "abc", "", "nan", "inf", str(10**12)],
@@ -191,19 +192,49 @@ def test_repeated_queue_options_accumulate() -> None:
     assert (options.queue_name, options.exclude_queues) == ("emails,default,reports", "a,b")
 
 
+def test_max_tasks_per_child_is_a_usage_error_with_threads() -> None:
+    with pytest.raises(CommandError, match="^--max-tasks-per-child requires --pool processes"):
+        parse_worker_flags("--pool=threads", "--max-tasks-per-child=100")
+
+
+@pytest.mark.essential
 @pytest.mark.parametrize(
-    ("is_default", "flags", "expected"),
-    [(False, [], False), (False, ["--preload"], True), (True, [], True), (True, ["--no-preload"], False)],
+    ("situation", "pool", "preload"),
+    [
+        ("linux", "processes", True),
+        ("darwin", "processes", False),
+        ("win32", "threads", False),
+        ("call_command", "threads", False),
+        ("gevent", "threads", False),
+    ],
 )
-def test_preload_flags_override_the_default(
-    monkeypatch: pytest.MonkeyPatch, is_default: bool, flags: list[str], expected: bool
+def test_default_pool_depends_on_where_the_worker_runs(
+    monkeypatch: pytest.MonkeyPatch, situation: str, pool: str, preload: bool
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.management.worker_options.sys", SimpleNamespace(platform="linux"))
-    if is_default:
+    platform = situation if situation in ("darwin", "win32") else "linux"
+    monkeypatch.setattr("django_pgqueue.management.worker_options.sys", SimpleNamespace(platform=platform))
+    if situation == "gevent":
         monkeypatch.setitem(
-            task_providers, "other", SimpleNamespace(get_worker_defaults={"preload": True}.copy)
+            sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda name: True)
         )
-    assert parse_worker_flags("--pool=processes", *flags).preload is expected
+    options = vars(Command().create_parser("manage.py", "runworker").parse_args([]))
+    settings = build_worker_settings(options, owns_process=situation != "call_command")
+    assert (settings.pool, settings.preload, settings.concurrency) == (pool, preload, 4)
+
+
+def test_high_concurrency_requires_an_explicit_pool_except_with_a_task_provider(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert parse_worker_flags("-c32").pool == "processes"
+    with pytest.raises(
+        CommandError, match="above 32 requires --pool, got 33.*threads.*async or waiting"
+    ) as error:
+        parse_worker_flags("-c33")
+    assert error.value.returncode == 2
+    for pool in ("threads", "processes"):
+        assert parse_worker_flags("-c33", f"--pool={pool}").concurrency == 33
+    monkeypatch.setitem(task_providers, "other", SimpleNamespace(get_worker_defaults=PROVIDED_DEFAULTS.copy))
+    assert parse_worker_flags("-c33").concurrency == 33
 
 
 @pytest.mark.parametrize("obstacle", ["threads", "darwin", "CHILD_INITIALIZER", "call_command"])

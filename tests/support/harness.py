@@ -32,11 +32,10 @@ TASKS = "tests.integration.processes.tasks"
 Row = dict[str, Any]
 
 
-def add_preload_flag(arguments: Sequence[str]) -> Sequence[str]:
-    """With PGQUEUE_TEST_PRELOAD set, add --preload to the arguments of a process pool that has not opted out."""
-    has_children = "processes" in arguments or "--pool=processes" in arguments
-    if os.environ.get("PGQUEUE_TEST_PRELOAD") and has_children and "--no-preload" not in arguments:
-        return [*arguments, "--preload"]
+def add_no_preload_flag(arguments: Sequence[str]) -> Sequence[str]:
+    """With PGQUEUE_TEST_PRELOAD=0, add --no-preload to the arguments of a worker that does not ask for --preload."""
+    if os.environ.get("PGQUEUE_TEST_PRELOAD") == "0" and "--preload" not in arguments:
+        return [*arguments, "--no-preload"]
     return arguments
 
 
@@ -44,10 +43,11 @@ class ProcessHarness:
     """Start worker processes on one database, and control and observe their jobs.
 
     Test tasks report progress by appending JSON records ("notes") to a file. They can also wait until the
-    test creates a named file (opens a "gate").
+    test creates a named file (opens a "gate"). `flags` apply to every worker.
     """
 
-    def __init__(self, url: str, folder: Path) -> None:
+    def __init__(self, url: str, folder: Path, flags: Sequence[str] = ()) -> None:
+        self._flags = (*DEFAULT_FLAGS, *flags)
         self.url = url
         self.folder = folder
         self._children = Children(folder, ForkedWorkerProcess)
@@ -86,7 +86,11 @@ class ProcessHarness:
         name = name or f"w{len(self._children.all) + 1}"
         changes = {"PROCESS_SETTINGS": json.dumps(settings or {}), "PROCESS_FAULTS": faults, **(env or {})}
         worker = self._children.worker(
-            name, *DEFAULT_FLAGS, *add_preload_flag(flags), env={**self.environment, **changes}, manage=MANAGE
+            name,
+            *self._flags,
+            *add_no_preload_flag(flags),
+            env={**self.environment, **changes},
+            manage=MANAGE,
         )
         if wait:
             self.wait_until_registered(worker)

@@ -76,6 +76,7 @@ def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pyt
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_worker_whose_jobs_leak_memory_exits_with_code_0(harness: ProcessHarness) -> None:
     job = harness.enqueue("leak", 250)
     worker = harness.worker("--max-memory", "250", wait=False)

@@ -9,6 +9,8 @@ from tests.worker.batches import run_worker
 from tests.worker.tasks import get_switch_interval
 from tests.worker.tools import enqueue
 
+pytestmark = pytest.mark.threads
+
 
 @pytest.mark.parametrize(
     ("flags", "faults", "seconds"),

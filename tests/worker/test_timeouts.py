@@ -91,6 +91,7 @@ def test_retry_rule_for_exception_applies_to_a_timeout(harness: ProcessHarness, 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs each thread's CPU clock")
+@pytest.mark.threads
 def test_worker_shuts_down_gracefully_if_a_terminated_job_keeps_computing(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", "--shutdown-timeout", "60", faults="short-runaway")
     other = harness.enqueue("tests.worker.tasks.hold", "end")

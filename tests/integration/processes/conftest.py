@@ -26,10 +26,10 @@ def proxy(server: Server) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def isolated_harness(server: Server, tmp_path: Path) -> Iterator[ProcessHarness]:
+def isolated_harness(server: Server, tmp_path: Path, pool_flags: tuple[str, ...]) -> Iterator[ProcessHarness]:
     """Provide a worker test harness with empty tables on the module's dedicated server."""
     server.start()
-    harness = ProcessHarness(server.url, tmp_path / "stage")
+    harness = ProcessHarness(server.url, tmp_path / "stage", pool_flags)
     harness.sql(
         "TRUNCATE django_pgqueue_job, django_pgqueue_failure, django_pgqueue_rejection, django_pgqueue_worker CASCADE"
     )

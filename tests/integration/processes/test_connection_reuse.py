@@ -82,6 +82,7 @@ def test_forked_process_opens_its_own_connection(harness: ProcessHarness, pool: 
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_silently_dropped_connection_does_not_use_up_a_job_attempt(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:

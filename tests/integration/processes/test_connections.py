@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.harness import ProcessHarness, Worker
 
+pytestmark = pytest.mark.threads
+
 ROLES = ("loop", "heartbeat", "maintenance", "job")
 # Excludes other test runs.
 TEST_DATABASES_FILTER = "datname IN (current_database(), current_database() || '_other')"

@@ -52,7 +52,7 @@ def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarne
     assert starts == {"all": 3000, "jobs": 3000}
     assert harness.count("django_pgqueue_job", "attempts = 1") == 3000
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
-    jobs_per_worker = harness.sql("SELECT count(*) AS n FROM process_audit GROUP BY pid")
+    jobs_per_worker = harness.sql("SELECT count(*) FROM django_pgqueue_job GROUP BY worker_ids[generation]")
     assert len(jobs_per_worker) == 3
     for worker in workers:
         assert worker.log_lines == []

@@ -90,6 +90,7 @@ def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> None:
     first_id = harness.enqueue("nap", 1)
     crashing_id = harness.enqueue("kill_own_process")
@@ -213,6 +214,7 @@ def test_new_job_with_higher_priority_runs_first(harness: ProcessHarness) -> Non
 @pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.parametrize("task", ["hold", pytest.param("ahold", marks=pytest.mark.nightly)])
+@pytest.mark.threads
 def test_worker_resumed_after_suspension_does_not_start_its_prefetched_jobs(
     harness: ProcessHarness, pool: str, task: str
 ) -> None:

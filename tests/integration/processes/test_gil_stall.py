@@ -13,6 +13,7 @@ LEASE_FLAGS = ("--lease", str(LEASE_SECONDS))
 
 
 @pytest.mark.nightly
+@pytest.mark.threads
 def test_job_that_never_releases_the_gil_does_not_stop_other_jobs_from_finishing(
     harness: ProcessHarness,
 ) -> None:

@@ -156,6 +156,7 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
         for each in product(SELF_COMPLETING_TASKS, ("none", "timeout"))
     ],
 )
+@pytest.mark.threads
 def test_worker_recovers_if_database_never_confirms_job_completion(
     isolated_harness: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
@@ -199,6 +200,7 @@ def test_child_process_recovers_if_database_never_confirms_job_completion(
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_job_is_retried_if_database_never_confirms_an_intermediate_commit(
     isolated_harness: ProcessHarness, proxy: Proxy
 ) -> None:

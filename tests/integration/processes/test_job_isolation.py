@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.harness import ProcessHarness, Worker
 
+pytestmark = pytest.mark.threads
+
 PERSISTENT_CONNECTIONS = {"database": {"CONN_MAX_AGE": None}}
 CONNECTION_MISUSES = {  # Maps each misuse to the job's final state.
     "commits by itself": "done",
@@ -54,11 +56,16 @@ def stop_gracefully(worker: Worker) -> None:
 
 
 @pytest.mark.slow
-def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness: ProcessHarness) -> None:
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_next_job_gets_healthy_connection_after_previous_job_misused_it(
+    harness: ProcessHarness, pool: str
+) -> None:
     jobs: dict[str, tuple[int, int]] = {}
     for how in CONNECTION_MISUSES:
         jobs[how] = harness.enqueue("damage", how, max_attempts=2), harness.enqueue("check_health")
-    worker = harness.worker("--concurrency", "1", "--lease", "30", settings=PERSISTENT_CONNECTIONS)
+    worker = harness.worker(
+        "--pool", pool, "--concurrency", "1", "--lease", "30", settings=PERSISTENT_CONNECTIONS
+    )
 
     outcome = {}
     for how, (job, check) in jobs.items():
@@ -74,7 +81,8 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(harness:
 
 
 @pytest.mark.slow
-def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness) -> None:
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness, pool: str) -> None:
     jobs = {
         ("leave_with", how): harness.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
     }
@@ -83,7 +91,7 @@ def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: Process
         for how in EXPECTED_ASYNC_EXCEPTIONS
     }
     last = harness.enqueue("noop", priority=-1)
-    worker = harness.worker("--concurrency", "2", "--lease", "30")
+    worker = harness.worker("--pool", pool, "--concurrency", "2", "--lease", "30")
 
     harness.wait_state(last, "done")
     recorded = {}

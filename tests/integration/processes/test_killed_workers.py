@@ -97,6 +97,7 @@ with transaction.atomic():
 
 
 @pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
+@pytest.mark.threads
 def test_job_that_kills_worker_fails_after_last_attempt(harness: ProcessHarness, attempts: int) -> None:
     unique = tasks.kill_own_process.using(unique_key="one", max_attempts=attempts)
     job = int(unique.enqueue().id)

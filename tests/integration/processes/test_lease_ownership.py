@@ -24,9 +24,12 @@ def wait_for_lease_extension(harness: ProcessHarness, job: int, seconds: float =
     )
 
 
-def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(harness: ProcessHarness) -> None:
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_resumed_worker_cannot_overwrite_outcome_and_keeps_working(
+    harness: ProcessHarness, pool: str
+) -> None:
     job = harness.enqueue("hold_first", "thawed")
-    frozen = harness.worker(name="frozen", wait=False)
+    frozen = harness.worker("--pool", pool, name="frozen", wait=False)
     harness.wait_note("started", job)
     frozen.freeze()
     second = harness.worker(name="second")
@@ -78,6 +81,7 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(harness: ProcessHarne
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_heartbeat_keeps_leases_of_long_running_jobs(harness: ProcessHarness) -> None:
     """A busy loop and a blocked event loop do not starve the heartbeat. A C call that holds the GIL would."""
     lease = 2.5
@@ -121,6 +125,7 @@ def test_connection_loss_does_not_lose_lease(harness: ProcessHarness) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reclaimed", [False, True])
+@pytest.mark.threads
 def test_heartbeat_does_not_wait_for_locked_job_row(harness: ProcessHarness, reclaimed: bool) -> None:
     """The row is locked for longer than the lease. If `reclaimed` is true, the locking transaction reclaims
     the job.

@@ -198,7 +198,7 @@ def test_job_that_a_start_has_completed_is_reported_once(harness: ProcessHarness
         ("report_reservation", [], {"options": {"server_side_binding": True, "prepare_threshold": 0}}, True),
         ("report_reservation", [], {"database": {"AUTOCOMMIT": False}, "isolation": "SERIALIZABLE"}, True),
         ("report_reservation", ["--concurrency", "8"], {"tasks": {"REUSE_CONNECTIONS": False}}, True),
-        ("report_reservation", ["--concurrency", "9"], {}, False),
+        ("report_reservation", ["--pool", "threads", "--concurrency", "9"], {}, False),
         ("report_reservation", ["--prefetch", "0"], {}, False),
         ("areport_reservation", [], {}, True),
         ("discard_and_report_reservation", [], {}, True),

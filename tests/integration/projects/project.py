@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
-from tests.support.harness import add_preload_flag
+from tests.support.harness import add_no_preload_flag
 
 TASKS = """
     from datetime import timedelta
@@ -69,7 +69,11 @@ class Project:
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a `manage.py` command whose standard output and standard error go to one pipe."""
         return subprocess.Popen(
-            [sys.executable, "manage.py", *add_preload_flag(arguments)],
+            [
+                sys.executable,
+                "manage.py",
+                *(add_no_preload_flag(arguments) if "runworker" in arguments else arguments),
+            ],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,

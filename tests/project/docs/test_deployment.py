@@ -54,6 +54,12 @@ STOP_TIMEOUTS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def ignore_own_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept the guide's values for --max-memory, which the test process itself may exceed."""
+    monkeypatch.setattr("django_pgqueue.management.worker_options.get_process_memory_mb", lambda: 50)
+
+
 @pytest.mark.parametrize("supervisor", COMMANDS)
 def test_documented_process_manager_configs_allow_time_for_graceful_shutdown(supervisor: str) -> None:
     program, manage, command, *flags = COMMANDS[supervisor]
@@ -66,6 +72,14 @@ def test_procfile_worker_has_time_to_release_jobs_and_exit_before_sigkill() -> N
     (command,) = re.findall(r"^worker: python manage.py runworker(.*)$", PAGE, re.MULTILINE)
     shutdown_timeout = parse_worker_flags(*command.split()).shutdown_timeout.total_seconds()
     assert shutdown_timeout + EXIT_TIMEOUT_SECONDS < 30
+
+
+def test_procfile_worker_and_its_children_fit_in_the_dyno() -> None:
+    (command,) = re.findall(r"^worker: python manage.py runworker(.*)$", PAGE, re.MULTILINE)
+    (dyno_mb,) = re.findall(r"(\d+) MB\s+dyno", PAGE)
+    settings = parse_worker_flags(*command.split())
+    assert settings.pool == "processes"
+    assert settings.concurrency * settings.max_memory + 100 <= int(dyno_mb)  # 100 MB for the worker itself.
 
 
 def verify_unit(unit: str, folder: Path) -> tuple[int, list[str]]:

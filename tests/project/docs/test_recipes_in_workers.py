@@ -18,7 +18,7 @@ from tests.support.harness import ProcessHarness, Worker
 
 from .blocks import ROOT
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.threads]
 with_each_signal = pytest.mark.parametrize(
     "signal", [SIGTERM, SIGKILL, SIGSTOP], ids=lambda signal: signal.name
 )

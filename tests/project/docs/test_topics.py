@@ -210,14 +210,13 @@ def test_completion_after_revoked_lease_is_rejected_and_recorded(order) -> None:
 
 @pytest.mark.slow
 @pytest.mark.compat
-def test_workers_page_examples_work(open_page, order, monkeypatch, database_url) -> None:
-    monkeypatch.setenv("PGQUEUE_DATABASE_URL", database_url)  # For the process pool.
+def test_workers_page_examples_work(open_page, order) -> None:
     with open_page("docs/topics/workers.md") as page:
         examples = page.run(through="def create_missing_receipts")
         with pytest.raises(Snooze):
             examples.create_missing_receipts.func(Mock(should_stop=True))
         examples.create_missing_receipts.enqueue()
-        page.run(through="runworker")
+        assert get_outcomes() == ["done"]
         assert Receipt.objects.get().order == order
 
 

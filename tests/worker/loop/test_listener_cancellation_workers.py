@@ -33,6 +33,7 @@ def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:
     assert worker.wait() == 0, worker.output
 
 
+@pytest.mark.threads
 def test_forced_cancellation_ends_job_that_never_checks_for_cancellation(
     harness: ProcessHarness,
 ) -> None:
@@ -50,6 +51,7 @@ def test_forced_cancellation_ends_job_that_never_checks_for_cancellation(
     assert_worker_healthy(harness, worker)
 
 
+@pytest.mark.threads
 def test_cancelling_async_job_cancels_its_coroutine(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
     job = enqueue(harness, "anap_for_long")
@@ -76,8 +78,8 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(harness: Pro
     assert_worker_healthy(harness, worker)
 
 
-def test_heartbeat_detects_cancellation_when_listen_is_disabled(harness: ProcessHarness) -> None:
-    worker = harness.worker("--concurrency", "2", "--no-listen", "--lease", "3")
+def test_heartbeat_detects_cancellation_when_listen_is_disabled(harness: ProcessHarness, pool: str) -> None:
+    worker = harness.worker("--pool", pool, "--concurrency", "2", "--no-listen", "--lease", "3")
     job = enqueue(harness, "anap_for_long")
     harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)

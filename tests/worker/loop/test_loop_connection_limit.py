@@ -28,7 +28,7 @@ def test_worker_with_many_slots_warns_once_despite_an_outage(
 
     succeed.enqueue()
     with mock.patch.object(WorkerLoop, "_release_jobs", fail_once):
-        run_worker(f"--concurrency={limit // 2}")
+        run_worker("--pool=threads", f"--concurrency={limit // 2}")
     (message,) = [message for message in caplog.messages if "max_connections" in message]
     assert f"{limit // 2 + 3} connections" in message
     assert f"max_connections is {limit}. Lower --concurrency" in message
@@ -38,11 +38,12 @@ def test_worker_with_many_slots_warns_once_despite_an_outage(
 def test_worker_that_needs_half_of_the_connections_is_silent(
     limit: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run_worker(f"--concurrency={limit // 2 - 3}")
+    run_worker("--pool=threads", f"--concurrency={limit // 2 - 3}")
     assert "max_connections" not in caplog.text
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_pool_that_jobs_bypass_does_not_prevent_the_warning(harness: ProcessHarness, limit: int) -> None:
     settings = {"options": {"pool": {"max_size": 4}}, "tasks": {"REUSE_CONNECTIONS": False}}
     worker = harness.worker("--batch", "-c", str(limit // 2), settings=settings, wait=False)
@@ -51,11 +52,12 @@ def test_pool_that_jobs_bypass_does_not_prevent_the_warning(harness: ProcessHarn
 
 def test_worker_behind_pooler_is_silent(limit: int, caplog: pytest.LogCaptureFixture) -> None:
     with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
-        run_worker(f"--concurrency={limit // 2}")
+        run_worker("--pool=threads", f"--concurrency={limit // 2}")
     assert "max_connections" not in caplog.text
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_small_connection_pool_prevents_the_warning(harness: ProcessHarness, limit: int) -> None:
     flags = ("--batch", "-c", str(limit // 2))
     worker = harness.worker(*flags, settings={"options": {"pool": {"max_size": 4}}}, wait=False)

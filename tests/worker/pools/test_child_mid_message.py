@@ -123,6 +123,7 @@ def test_rerun_caused_by_broken_child_process_appears_in_job_history(
 @pytest.mark.slow
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("thread", ["pgqueue-children", "pgqueue-job"])
+@pytest.mark.threads
 def test_pool_thread_crash_stops_worker_and_releases_jobs(harness: ProcessHarness, thread: str) -> None:
     """Otherwise the worker would keep renewing leases without running any jobs."""
     start = start_process_worker if thread == "pgqueue-children" else ProcessHarness.worker

@@ -1,4 +1,4 @@
-"""With `--preload`, a template process forks the children. PGQUEUE_TEST_PRELOAD runs the other pool tests that way."""
+"""With `--preload`, a template process forks the children."""
 
 import signal
 import sys

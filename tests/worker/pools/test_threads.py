@@ -242,6 +242,7 @@ class LockWithReleaseHook:
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     harness: ProcessHarness,
 ) -> None:
@@ -260,6 +261,7 @@ def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
 
 
 @pytest.mark.nightly
+@pytest.mark.threads
 def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness: ProcessHarness) -> None:
     """The threshold is the number of slots."""
     worker = harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
@@ -284,6 +286,7 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness:
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "2", settings=settings)
@@ -293,6 +296,7 @@ def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.threads
 def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHarness) -> None:
     worker = harness.worker(
         *LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}}

@@ -20,7 +20,10 @@ from django_pgqueue.worker.process.watchdog import MIN_STALL_TIMEOUT
 from tests.support.harness import LEASE, ProcessHarness, Worker
 from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="The watchdog requires Linux")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="The watchdog requires Linux"),
+    pytest.mark.threads,
+]
 
 THREADS = 4
 UNAVAILABLE_MESSAGE = "The watchdog is unavailable"

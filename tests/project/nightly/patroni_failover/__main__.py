@@ -42,9 +42,9 @@ LEASE_SECONDS = 10
 SLOTS = 3
 # A name, the options of runworker, and whether jobs reuse connections.
 WORKERS = (
-    ("threads", ("--concurrency", str(SLOTS)), True),
+    ("threads", ("--concurrency", str(SLOTS), "--pool", "threads"), True),
     ("processes", ("--concurrency", str(SLOTS), "--pool", "processes"), True),
-    ("no-reuse", ("--concurrency", str(SLOTS)), False),
+    ("no-reuse", ("--concurrency", str(SLOTS), "--pool", "threads"), False),
     # The job that waits for the gate fills this worker, so its main loop has nothing to claim or save.
     ("full", ("--concurrency", "1"), True),
 )

@@ -1,0 +1,249 @@
+"""What a new project gets from `runworker` without options: child processes, which are forked only if that is safe."""
+
+import os
+import pty
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+
+import pytest
+
+from .project import Project
+
+pytestmark = pytest.mark.slow
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks the children")
+
+PROBE = """
+    import os
+
+    IMPORTED_IN = os.getpid()
+
+    @task
+    def probe():
+        return "spawned" if IMPORTED_IN == os.getpid() else "forked"
+"""
+
+
+@pytest.fixture
+def site(project: Project) -> Project:
+    """Return a migrated project."""
+    project.manage("migrate", "django_pgqueue")
+    return project
+
+
+def enqueue(site: Project, *names: str) -> None:
+    values = ", ".join(f"('mysite.tasks.{name}', 1)" for name in names)
+    site.sql(f"INSERT INTO django_pgqueue_job (task, max_attempts) VALUES {values} RETURNING id")
+
+
+def run_probe(site: Project, source: str, *flags: str) -> tuple[str, str]:
+    """Run a worker whose tasks module includes `source`. Return how its child was started, and its output."""
+    site.append("mysite/tasks.py", PROBE)
+    site.append("mysite/tasks.py", source)
+    enqueue(site, "probe")
+    output = site.manage("runworker", "--batch", "-c1", *flags)
+    ((result,),) = site.sql("SELECT result FROM django_pgqueue_job")
+    return result, " ".join(output.split())
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """Yield the port of a server that sends an endless HTTP response, slowly."""
+    stopping = threading.Event()
+
+    class Trickle(BaseRequestHandler):
+        def handle(self) -> None:
+            with suppress(OSError):
+                self.request.sendall(b"HTTP/1.0 200 OK\r\n\r\n")
+                while not stopping.wait(0.1):
+                    self.request.sendall(b".")
+
+    with ThreadingTCPServer(("127.0.0.1", 0), Trickle) as server:
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        yield server.server_address[1]
+        stopping.set()
+        server.shutdown()
+
+
+def test_timeouts_stop_their_jobs_without_disturbing_another(site: Project, port: int) -> None:
+    site.append(
+        "mysite/tasks.py",
+        f"""
+        import itertools, time
+        from urllib.request import urlopen
+
+        from django_pgqueue.models import Job
+
+        @task(timeout=timedelta(seconds=1))
+        def send_webhook():
+            urlopen("http://127.0.0.1:{port}", timeout=10).read()
+
+        @task(timeout=timedelta(seconds=1))
+        def compute_report():
+            for number in itertools.count(): number**2
+
+        @task
+        def import_orders():
+            while Job.objects.filter(state="failed").count() < 2:
+                time.sleep(0.05)
+        """,
+    )
+    enqueue(site, "import_orders", "send_webhook", "compute_report")
+    output = site.manage("runworker", "--batch")
+
+    assert "processes, concurrency 4" in output
+    assert site.sql("SELECT state, attempts FROM django_pgqueue_job ORDER BY id")[0] == ("done", 1)
+    webhook, report = site.sql("SELECT kind, traceback FROM django_pgqueue_failure ORDER BY job_id")
+    assert webhook[0] == "timeout" and "urlopen(" in webhook[1]
+    assert report[0] == "timeout" and "number**2" in report[1]
+
+
+@linux_only
+@pytest.mark.compat
+def test_children_are_forked_despite_resources_that_they_cannot_misuse(site: Project, port: int) -> None:
+    site.append(
+        "mysite/caches.py",
+        f"""
+        import socket
+
+        from django.core.cache.backends.dummy import DummyCache
+
+        class Collected(DummyCache):  # Like Django's Redis cache, it disconnects only when it is collected.
+            def get(self, key):
+                self.socket, self.cycle = socket.create_connection(("127.0.0.1", {port})), self
+        """,
+    )
+    site.append(
+        "mysite/settings.py",
+        """
+        DATABASES["default"]["OPTIONS"] = {"pool": True}
+        CACHES = {"default": {"BACKEND": "mysite.caches.Collected"}}
+        """,
+    )
+    result, output = run_probe(
+        site,
+        """
+        import atexit, socket
+
+        from django.core.cache import cache
+        from django.db import connection
+
+        connection.ensure_connection()
+        cache.get("")
+        listener = socket.create_server(("127.0.0.1", 0))
+        statsd = socket.socket(type=socket.SOCK_DGRAM)
+        statsd.connect(("127.0.0.1", 8125))
+        socket.setdefaulttimeout(60)
+        atexit.register(lambda: print("Blocking:", os.get_blocking(statsd.fileno())))
+        """,
+        "--health-port=0",
+    )
+    assert result == "forked"
+    assert "(preloaded)" in output and "spawned" not in output
+    assert "Blocking: True" in output and "Blocking: False" not in output
+
+
+@linux_only
+def test_children_are_forked_if_the_output_goes_to_a_socket(site: Project) -> None:
+    site.append("mysite/tasks.py", PROBE)
+    site.append("mysite/tasks.py", "copy_of_stderr = os.dup(2)")
+    enqueue(site, "probe")
+    journal, stream = socket.socketpair()
+    with journal, stream:
+        command = [sys.executable, "manage.py", "runworker", "--batch", "-c1"]
+        subprocess.run(
+            command, cwd=site.folder, env=site.environment, stdout=stream, stderr=stream, check=True
+        )
+    assert site.sql("SELECT result FROM django_pgqueue_job") == [("forked",)]
+
+
+START_THREAD = """
+    import threading
+    threading.Thread(target=threading.Event().wait, name="log-listener", daemon=True).start()
+"""
+
+
+@linux_only
+@pytest.mark.parametrize(
+    ("source", "finding"),
+    [
+        (START_THREAD, "the thread 'log-listener' is running"),
+        (
+            "import socket; session = socket.create_connection(('127.0.0.1', {port}))",
+            "a connection to 127.0.0.1:{port} is open",
+        ),
+        (
+            "import asyncio; loop = asyncio.new_event_loop()",
+            "a socket pair is open, such as that of an asyncio event loop",
+        ),
+    ],
+    ids=["thread", "connection", "event loop"],
+)
+def test_children_are_spawned_if_the_import_leaves_a_thread_or_a_connection(
+    site: Project, port: int, source: str, finding: str
+) -> None:
+    result, output = run_probe(site, source.format(port=port))
+    assert result == "spawned"
+    assert f"uses more memory, because after the project's import {finding.format(port=port)}" in output
+
+
+@linux_only
+@pytest.mark.parametrize(
+    ("source", "flag", "expected"), [(START_THREAD, "--preload", "forked"), ("", "--no-preload", "spawned")]
+)
+def test_preload_flags_override_the_choice(site: Project, source: str, flag: str, expected: str) -> None:
+    result, output = run_probe(site, source, flag)
+    assert result == expected
+    assert "uses more memory" not in output
+
+
+@linux_only
+def test_celery_project_forks_despite_a_thread(site: Project) -> None:
+    site.append(
+        "mysite/settings.py",
+        """
+        INSTALLED_APPS += ["django_pgqueue.contrib.celery"]
+        TASKS["default"]["QUEUES"] = []
+        CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
+        CELERY_BROKER_URL = "pgqueue://"
+        """,
+    )
+    site.append(
+        "mysite/__init__.py",
+        """
+        from celery import Celery
+
+        celery_app = Celery("mysite")
+        celery_app.config_from_object("django.conf:settings", namespace="CELERY")
+        """,
+    )
+    assert run_probe(site, START_THREAD)[0] == "forked"
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize("flags", [[], ["--no-preload"]])
+def test_debugger_reads_from_the_terminal(site: Project, flags: list[str]) -> None:
+    site.append(
+        "mysite/tasks.py", "@task\ndef debug():\n    total = [20]\n    breakpoint()\n    return total\n"
+    )
+    enqueue(site, "debug")
+    terminal, device = pty.openpty()
+    # As in a shell, the device becomes the worker's controlling terminal, whose foreground group lacks the children.
+    log_in = "import os, sys; os.login_tty(0); os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
+    command = [sys.executable, "-c", log_in, "manage.py", "runworker", "--batch", "-c1", *flags]
+    with subprocess.Popen(command, cwd=site.folder, env=site.environment, stdin=device) as worker:
+        os.close(device)
+        try:
+            output = b""
+            while b"(Pdb)" not in output:
+                output += os.read(terminal, 4096)
+            os.write(terminal, b"total.append(22)\ncontinue\n")
+            assert worker.wait(60) == 0
+        finally:
+            worker.kill()
+            os.close(terminal)
+    assert site.sql("SELECT state, result FROM django_pgqueue_job") == [("done", [20, 22])]
