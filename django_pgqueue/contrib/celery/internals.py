@@ -1,4 +1,4 @@
-"""Every use of an undocumented part of Celery, kombu or django-celery-results.
+"""The functions that use undocumented parts of Celery, kombu or django-celery-results.
 
 The `celery` extra has an upper version bound because of this module. It also relies on the order in which Celery's
 tracer calls a task's methods, which `attempt` describes. Run `.ci/nightly celery` before raising the bound.
@@ -22,6 +22,7 @@ from celery.fixups.django import DjangoWorkerFixup
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
 from celery.worker.request import Request
 from django.db import router
+from kombu.exceptions import DecodeError
 from kombu.serialization import dumps, prepare_accept_content
 from kombu.transport import TRANSPORT_ALIASES
 
@@ -170,7 +171,12 @@ def build_tracer(celery_task: Any, hostname: str) -> Callable[[Any], object]:
 
 def build_request(celery_task: Any, message: kombu.Message, hostname: str) -> Any:
     """Deserialize a message, and return the object that Celery's worker passes to `task_received`."""
-    request = Request(message, app=celery_task.app, task=celery_task, hostname=hostname)
+    try:
+        request = Request(message, app=celery_task.app, task=celery_task, hostname=hostname)
+    except DecodeError as error:
+        if isinstance(cause := error.__context__, ValueError):  # Its text can quote an argument.
+            raise DecodeError(f"The message contains an invalid value ({type(cause).__name__}).") from None
+        raise
     request.request_dict.update(message.payload[2] or {}, is_eager=False)
     return request
 

@@ -56,3 +56,12 @@ def in_handler(self):
 def replaced(self, catches):
     with suppress(Exception if catches else ()):
         self.replace(early.si("a").set(countdown=600))
+
+
+@shared_task(name="exhausted", bind=True, max_retries=0, sensitive_arguments=["body"])
+def exhausted(self, body, password, how="retry"):
+    if how == "eager":
+        return self.apply([body], {"password": password}, throw=True)
+    if how == "own error":
+        raise self.retry(exc=self.MaxRetriesExceededError("gave up, args: two"))
+    raise self.retry()
