@@ -180,7 +180,7 @@ def test_values_are_normalized_like_django_tasks(kind):
 
 @pytest.mark.parametrize("key", [uuid.UUID(int=1), ("a",), frozenset()], ids=repr)
 def test_unsupported_dict_key_raises_type_error(key):
-    with pytest.raises(TypeError, match=r"args\[0\] has the key .* JSON keys are str"):
+    with pytest.raises(TypeError, match=r"args\[0\] has an invalid key; JSON keys are str"):
         encode_payload([{key: 1}], {})
 
 

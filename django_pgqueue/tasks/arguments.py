@@ -25,7 +25,9 @@ def normalize_task_arguments(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments as the task will receive them. Raise InvalidPayload if they cannot be stored."""
-    return normalize_arguments(args, kwargs, extended_types=get_extra_options(task).extended_types)
+    options = get_extra_options(task)
+    hide_keys = bool(options.sensitive_arguments)
+    return normalize_arguments(args, kwargs, extended_types=options.extended_types, hide_keys=hide_keys)
 
 
 def check_task_arguments(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -213,14 +215,14 @@ def _fill_key_template(rule: str, task: Task, args: Sequence[Any], kwargs: Mappi
 
 def _validate_unique_or_limit_key(key: object, option: str, task: Task) -> str:
     if not isinstance(key, str):
-        raise InvalidTask(f"{option} of {task.name} must return a str, or None for no key, not {key!r:.100}.")
+        raise InvalidTask(f"{option} of {task.name} must return a str, or None for no key, not {type(key)}.")
     if not key:
         raise InvalidTask(
             f"{option} of {task.name} produced an empty key. Return None if the job should have no key."
         )
     if len(key) > MAX_KEY or sanitize_text(key, MAX_KEY) != key:
         raise InvalidTask(
-            f"{option} of {task.name} produced a key of {len(key)} characters, {key[:60]!r}…. A key must be"
+            f"{option} of {task.name} produced a key of {len(key)} characters. A key must be"
             f" valid Unicode text of at most {MAX_KEY} characters with no null bytes. Use an ID or a hash."
         )
     return key

@@ -142,7 +142,7 @@ def get_limit_rule(
         return None
     if len(key) > MAX_LIMIT_KEY:
         raise InvalidTask(
-            f"The limit key of {task.name}, {key[:60]!r}…, has {len(key)} characters including the task's path."
+            f"The limit key of {task.name} has {len(key)} characters including the task's path."
             f" The maximum is {MAX_LIMIT_KEY}. Shorten the key, or use limit=Limit(…), which does not add the path."
         )
     return LimitRule(key, concurrency, rate.per_second if rate else None, rate.burst if rate else None)

@@ -279,7 +279,7 @@ def parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaratio
             " Remove one of them."
         )
     if not isinstance(args, list | tuple):
-        raise InvalidTask(f"'args' must be a list or a tuple, not {args!r:.100}.")
+        raise InvalidTask(f"'args' must be a list or a tuple, not {type(args).__name__}.")
     if not isinstance(queue, str):
         raise InvalidTask(f"'queue' must be the name of a queue, not {queue!r:.100}.")
     if not isinstance(path, str):
@@ -315,7 +315,7 @@ def _build_schedule_declaration(
     try:
         rule, time_zone = _get_rule_and_time_zone(schedule)
         if not isinstance(schedule.kwargs, Mapping):
-            raise TypeError(f"kwargs must be a dict, not {schedule.kwargs!r:.100}")
+            raise TypeError(f"kwargs must be a dict, not {type(schedule.kwargs).__name__}")
         if not isinstance(schedule.all_databases, bool):
             raise TypeError(f"all_databases must be True or False, not {schedule.all_databases!r:.100}")
         check_task_arguments(task, args, schedule.kwargs)

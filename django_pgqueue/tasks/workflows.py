@@ -34,7 +34,7 @@ class Step:
     def __post_init__(self) -> None:
         if not is_task(self.task):
             raise TypeError(
-                f"A step requires a task, not {self.task!r:.100}. Decorate the function with @task."
+                f"A step requires a task, not {type(self.task).__name__}. Decorate the function with @task."
             )
         check_task_arguments(self.task, self.args, self.kwargs)
 
@@ -203,4 +203,4 @@ def group(*steps: Step | Iterable[Step]) -> Workflow:
 
 def _describe_invalid_step(part: object) -> str:
     """Describe an invalid workflow step for an error message, suggesting `.s()` if it is a bare task."""
-    return f"the task {part.name}. Use {part.name}.s()." if is_task(part) else f"{part!r:.100}"
+    return f"the task {part.name}. Use {part.name}.s()." if is_task(part) else type(part).__name__

@@ -282,7 +282,9 @@ INVALID_ARGUMENTS = [
     pytest.param(
         [{1: "x", "1": "y"}], {}, r"args\[0\] has two keys that become the same string", id="colliding keys"
     ),
-    pytest.param([{uuid.UUID(int=0): 1}], {}, r"args\[0\] has the key UUID", id="UUID key"),
+    pytest.param(
+        [{uuid.UUID(int=0): 1}], {}, r"args\[0\] has an invalid key; .* not uuid\.UUID", id="UUID key"
+    ),
     pytest.param([10**5000], {}, "cannot be encoded as JSON", id="a number of 5000 digits"),
     pytest.param(["x" * MAX_PAYLOAD_BYTES], {}, f"exceed the limit of {MAX_PAYLOAD_BYTES}", id="too large"),
     pytest.param(

@@ -71,7 +71,7 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
 @pytest.mark.parametrize(
     ("rule", "message"),
     [
-        (lambda order: 5, r"^limit of send must return a str, or None for no key, not 5\."),
+        (lambda order: 5, r"^limit of send must return a str, or None for no key, not <class 'int'>\."),
         (lambda order: "", r"^limit of send produced an empty key\. Return None"),
         (
             lambda order: {}["acme"],
@@ -79,7 +79,7 @@ def test_key_function_receives_arguments_and_may_return_none() -> None:
         ),
         (
             lambda order: "x" * 256,
-            r"produced a key of 256 characters, 'x+'…\. A key must be valid Unicode text of at most 255",
+            r"produced a key of 256 characters\. A key must be valid Unicode text of at most 255",
         ),
         (lambda order: "a\x00b", "with no null bytes"),
     ],

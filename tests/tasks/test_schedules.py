@@ -135,7 +135,7 @@ def test_redeclaring_task_replaces_its_schedules() -> None:
             r"is invalid: clean\(\) got an unexpected keyword argument 'day'\.$",
         ),
         (Cron("0 3 * * *", kwargs={"days": {1}}), r"kwargs\['days'\] is a builtins.set; JSON supports"),
-        (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not \[1\]"),  # type: ignore[arg-type]
+        (Cron("0 3 * * *", kwargs=[1]), r"kwargs must be a dict, not list"),  # type: ignore[arg-type]
         (
             Every(15),
             r"Every[(][)] takes a timedelta of whole seconds, such as timedelta\(minutes=15\), not 15",
