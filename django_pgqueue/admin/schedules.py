@@ -25,18 +25,17 @@ from ..formatting import format_duration, format_number
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
-from ..operations.enqueue import build_placeholder_error, iter_argument_values
+from ..operations.enqueue import build_placeholder_error, find_placeholders
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
     format_time,
     save_schedule_changes,
     validate_schedule_task,
 )
-from ..redaction import REDACTED
 from ..serialization import get_payload_arguments, normalize_arguments, parse_json_for_display
 from ..tasks.options import get_extra_options
 from ..tasks.parameter_names import name_positional_arguments
-from ..tasks.registry import find_task_or_none
+from ..tasks.registry import find_discovered_task, find_task_or_none
 from ..tasks.schedules import parse_schedule
 from ..tasks.sensitive import find_sensitive_arguments
 from . import confirmation, display
@@ -132,12 +131,8 @@ class ScheduleForm(ChangeTrackingModelForm):
         except InvalidPayload as error:
             raise ValidationError(str(error)) from None
         # A user may have copied the arguments from a redacted page. A stored text may really contain asterisks.
-        stored = list(iter_argument_values(*get_payload_arguments(self.instance.arguments)))
-        if locations := [
-            location
-            for location, value in iter_argument_values(args, kwargs)
-            if isinstance(value, str) and REDACTED in value and (location, value) not in stored
-        ]:
+        stored = set(find_placeholders(*get_payload_arguments(self.instance.arguments)))
+        if locations := [found[0] for found in find_placeholders(args, kwargs) if found not in stored]:
             raise ValidationError(str(build_placeholder_error(locations)))
         return {"args": args, "kwargs": kwargs}
 
@@ -157,16 +152,22 @@ class ScheduleForm(ChangeTrackingModelForm):
             schedule = copy(self.instance)
             for name in saved_fields:
                 setattr(schedule, name, data[name])
+            # Importing a module runs its code, so a path that the user has typed is only looked up.
+            is_stored_path = schedule.pk is not None and schedule.task == self.instance.task
+            task = (find_task_or_none if is_stored_path else find_discovered_task)(schedule.task)
             try:
                 # With "Run now", a schedule would otherwise enqueue what the enqueue form refuses.
-                if ":" in schedule.task or (
-                    (task := find_task_or_none(schedule.task)) and get_extra_options(task).sensitive_arguments
-                ):
+                if ":" in schedule.task or (task and get_extra_options(task).sensitive_arguments):
                     raise ValueError(
                         _(
                             "A task that has sensitive arguments or belongs to an integration cannot be scheduled here."
                         )
                     )
+                if task is None and not is_stored_path:
+                    text = _(
+                        "%(task)s cannot be enqueued here, because this process has not discovered such a task."
+                    )
+                    raise ValueError(text % {"task": schedule.task})
                 validate_schedule_task(schedule)
             except ValueError as error:
                 self.add_error(None, str(error))

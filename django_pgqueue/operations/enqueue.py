@@ -65,8 +65,7 @@ def enqueue_task(
     task = find_task_to_enqueue(path)
     try:
         args, kwargs = normalize_arguments(args, kwargs or {})
-        values = iter_argument_values(args, kwargs)
-        if locations := [name for name, value in values if isinstance(value, str) and REDACTED in value]:
+        if locations := [location for location, _text in find_placeholders(args, kwargs)]:
             raise build_placeholder_error(locations)
         check_task_arguments(task, args, kwargs)
         return _enqueue_and_record(task, args, kwargs, by=by)
@@ -164,17 +163,18 @@ def _build_json_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def iter_argument_values(args: list[Any], kwargs: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the location, such as `options['url']`, and the value of everything in a call except its containers."""
+def find_placeholders(args: list[Any], kwargs: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the location, such as `options['url']`, and the text of each string in a call that contains REDACTED."""
     for location, value in (("args", args), *kwargs.items()):
-        yield from _iter_values(location, value)
+        yield from _find_placeholders(location, value)
 
 
-def _iter_values(location: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _find_placeholders(location: str, value: Any) -> Iterator[tuple[str, str]]:
     if isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _iter_values(f"{location}[{key!r}]", item)
-    else:
+            # Without a limit, a long key would be copied for each item under it.
+            yield from _find_placeholders(f"{location:.500}[{key!r}]", item)
+    elif isinstance(value, str) and REDACTED in value:
         yield location, value
 
 

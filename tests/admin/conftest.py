@@ -10,9 +10,19 @@ from django.db import connections
 from django.test import Client
 from django.utils import timezone
 
+from django_pgqueue.compat import is_task
 from django_pgqueue.models import Job
 
 JOBS = "/admin/django_pgqueue/job/"
+
+
+@pytest.fixture
+def discover_test_tasks(settings: Any, request: pytest.FixtureRequest) -> None:
+    """Let the admin's forms find the tasks that the test's module defines or imports."""
+    backend = settings.TASKS["default"]
+    modules = {value.func.__module__ for value in vars(request.module).values() if is_task(value)}
+    options = {**backend["OPTIONS"], "TASK_MODULES": sorted(modules)}
+    settings.TASKS = {"default": {**backend, "OPTIONS": options}}
 
 
 @pytest.fixture

@@ -31,11 +31,7 @@ def unlock(vault: str, phrase: str = "") -> None: ...
 
 ENQUEUE = f"{JOBS}enqueue/?task={notify.module_path}"
 
-
-@pytest.fixture(autouse=True)
-def discover_this_module(settings: Any) -> None:
-    backend = settings.TASKS["default"]
-    settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
+pytestmark = pytest.mark.usefixtures("discover_test_tasks")
 
 
 def post(client: Client, url: str, **kwargs: Any) -> Any:

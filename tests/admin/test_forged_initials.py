@@ -20,7 +20,7 @@ from tests.admin.test_schedules import (
     unlock,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("discover_test_tasks")]
 
 
 def forge_unchanged(**fields: str) -> dict[str, str]:
@@ -32,7 +32,7 @@ def forge_unchanged(**fields: str) -> dict[str, str]:
 @pytest.mark.parametrize("button", ["_save", "_saveasnew"])
 @pytest.mark.parametrize(
     ("task_path", "message"),
-    [(unlock.module_path, "cannot be scheduled here"), ("os.abort", "cannot enqueue a job")],
+    [(unlock.module_path, "cannot be scheduled here"), ("os.abort", "has not discovered such a task")],
 )
 def test_new_schedule_is_validated_despite_forged_initials(
     make_staff_client: Staff, button: str, task_path: str, message: str

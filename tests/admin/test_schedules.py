@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from html import unescape
+from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
 
@@ -14,6 +16,7 @@ from django.test import Client
 from django_pgqueue import task
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule
+from testproject import shop
 from tests.admin.helpers import capture_queries, get_form_data, get_page_text
 
 SCHEDULES = "/admin/django_pgqueue/schedule/"
@@ -21,7 +24,7 @@ XSS_PAYLOAD = '"><script>alert(7)</script>'
 Staff = Callable[..., Client]
 PERMISSIONS = ("view_schedule", "add_schedule", "change_schedule", "delete_schedule", "run_schedule")
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("discover_test_tasks")]
 
 
 @task
@@ -123,7 +126,7 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
         ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),
-        ({"task": "tests.admin.test_schedules.gone"}, "__all__", "cannot enqueue a job"),
+        ({"task": "tests.admin.test_schedules.gone"}, "__all__", "has not discovered such a task"),
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],
 )
@@ -355,3 +358,42 @@ def test_stored_asterisks_do_not_prevent_editing(superuser_client: Client) -> No
     url = get_schedule_url(create_schedule(arguments={"args": ["******** Report ********"]}))
     data = build_form_data(superuser_client, url, rule="0 4 * * *")
     assert superuser_client.post(url, data).status_code == 302
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Yield the name of a module in an installed app that has a task, but is neither imported nor discovered."""
+    (tmp_path / "reset_data.py").write_text("from django_pgqueue import task\n@task\ndef run(days=1): ...\n")
+    monkeypatch.setattr(shop, "__path__", [*shop.__path__, str(tmp_path)])
+    name = f"{shop.__name__}.reset_data"
+    yield name
+    sys.modules.pop(name, None)
+    vars(shop).pop("reset_data", None)
+
+
+@pytest.mark.parametrize("name", ["anything", "run"])
+def test_typed_task_path_is_not_imported(make_staff_client: Staff, script: str, name: str) -> None:
+    client = make_staff_client("add_schedule", "change_schedule")
+    for url in (f"{SCHEDULES}add/", get_schedule_url(create_schedule())):
+        data = build_form_data(client, url, name="reset", task=f"{script}.{name}", rule="0 4 * * *")
+        response = client.post(url, data)
+        assert script not in sys.modules
+        assert "has not discovered such a task" in get_form_errors(response)["__all__"][0]
+
+
+def test_schedule_of_an_undiscovered_task_can_be_edited(superuser_client: Client, script: str) -> None:
+    schedule = create_schedule(task=f"{script}.run")
+    url = get_schedule_url(schedule)
+    data = build_form_data(superuser_client, url, arguments='{"kwargs": {"days": 2}}', enabled=None)
+    assert superuser_client.post(url, data).status_code == 302
+    schedule.refresh_from_db()
+    assert (schedule.enabled, schedule.arguments["kwargs"]) == (False, {"days": 2})
+
+
+def test_schedule_of_a_missing_task_can_be_disabled_and_rescheduled(superuser_client: Client) -> None:
+    schedule = create_schedule(task="gone.tasks.clean")
+    url = get_schedule_url(schedule)
+    data = build_form_data(superuser_client, url, rule="0 4 * * *", enabled=None)
+    assert superuser_client.post(url, data).status_code == 302
+    schedule.refresh_from_db()
+    assert (schedule.enabled, schedule.rule) == (False, "0 4 * * *")
