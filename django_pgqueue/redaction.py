@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Hashable
+from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -12,10 +12,11 @@ from django.views.debug import SafeExceptionReporterFilter
 
 REDACTED = "********"
 
-# Names are normalized to `_word_word_` before matching, so that `auth` does not match `author`.
+# Names are normalized to `_word_word_` before matching, so that `auth` does not match `author`. A second
+# repetition after `[a-z0-9]*` would make the search quadratic.
 SECRET_NAME_RE = re.compile(
-    rf"_(?:{SafeExceptionReporterFilter.hidden_settings.pattern}|oauth2?|authentication|bearer|jwt|csrf|xsrf"
-    r"|[a-z0-9]*(?:token|passw[a-z]*|passphrase|secret|credential|signature|cookie|authori[sz]ation)"
+    rf"passw|_(?:{SafeExceptionReporterFilter.hidden_settings.pattern}|oauth2?|authentication|bearer|jwt|csrf|xsrf"
+    r"|[a-z0-9]*(?:token|passphrase|secret|credential|signature|cookie|authori[sz]ation)"
     r"|(?:api|access|private|secret)key|pwd|passcode|pin|otp|totp|mfa|tan|session|session_?id|dsn|connection_string"
     r"|iban|card_?(?:number|no)|credit_?card|pan|cv[vc]2?|cvn|ssn|social_security_number|tax_id)s?_",
     re.IGNORECASE,
@@ -86,40 +87,29 @@ def _redact_url_parameters(text: str) -> str:
     return "".join([*parts, text[copied:]])
 
 
-def hide_sensitive_arguments(value: Any) -> Any:
-    """Return a copy of `value` that hides the arguments that each call in it lists under "sensitive".
-
-    A job's payload is one call, and can contain the call of a failure callback.
-    """
-    if isinstance(value, list):
-        return [hide_sensitive_arguments(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    call = dict(value)
-    if isinstance(sensitive := call.get("sensitive"), list):
+def hide_sensitive_arguments(payload: Any) -> Any:
+    """Return a copy of a payload that hides the arguments that it or its failure callback lists as "sensitive"."""
+    if not isinstance(payload, dict):
+        return payload
+    call = dict(payload)
+    if isinstance(listed := call.get("sensitive"), list):
+        sensitive = {item for item in listed if isinstance(item, Hashable)}
         if isinstance(args := call.get("args"), list):
             call["args"] = [REDACTED if position in sensitive else item for position, item in enumerate(args)]
         if isinstance(kwargs := call.get("kwargs"), dict):
             call["kwargs"] = {name: REDACTED if name in sensitive else item for name, item in kwargs.items()}
-    return {name: hide_sensitive_arguments(item) for name, item in call.items()}
+    if isinstance(callback := call.get("on_failure"), dict) and "payload" in callback:
+        call["on_failure"] = callback | {"payload": hide_sensitive_arguments(callback["payload"])}
+    return call
 
 
-def redact_nested_calls(value: Any, redact: Callable[[Any], Any]) -> Any:
-    """Return a copy of `value` in which `redact` has been applied to each nested call's arguments and headers.
+def redact_payload(payload: Any, redact: Callable[[Any], Any]) -> Any:
+    """Apply `redact` to the arguments and headers of a payload's failure callback, and then to the payload.
 
-    A job's payload and headers can contain the call of a failure callback. A project's `redact()` method
-    usually examines only the top level of a value, so it would miss that call.
+    A project's `redact()` method usually examines only the top level of a value, so it would miss the callback.
     """
-
-    def redact_item(name: str | None, item: Any) -> Any:
-        item = redact_nested_calls(item, redact)
-        match name, item:
-            case (_, {"args": list(), "kwargs": dict()}) | ("headers", dict()):
-                return redact(item)
-        return item
-
-    if isinstance(value, dict):
-        return {name: redact_item(name, item) for name, item in value.items()}
-    if isinstance(value, list):
-        return [redact_item(None, item) for item in value]
-    return value
+    if isinstance(payload, dict) and isinstance(callback := payload.get("on_failure"), dict):
+        redactors: dict[str, Any] = {"payload": partial(redact_payload, redact=redact), "headers": redact}
+        parts = {name: function(callback[name]) for name, function in redactors.items() if name in callback}
+        payload = payload | {"on_failure": callback | parts}
+    return redact(payload)

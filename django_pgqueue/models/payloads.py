@@ -26,23 +26,26 @@ class HideSensitiveArguments(Func):
     """A job's payload, with asterisks in place of the arguments that its "sensitive" key lists.
 
     This is the SQL equivalent of `redaction.hide_sensitive_arguments()`, for values that may be too large to
-    transfer. It does not cover nested calls.
+    transfer. It does not cover the failure callback.
     """
 
     output_field = ReadableJSONField()
     # Every reference to a large column reads and decompresses it again. `#> '{}'` makes one copy in memory, and
     # OFFSET 0 keeps the planner from inlining it. jsonb_each() would write a large value to a temporary file.
+    # IN builds one hash table, whereas `@>` scans the list for each argument. IS TRUE prevents a nested loop join.
     template = f"""(
         SELECT CASE WHEN jsonb_typeof(sensitive) = 'array' THEN document || (
             CASE WHEN jsonb_typeof(args) = 'array' THEN jsonb_build_object('args', (
                 SELECT COALESCE(jsonb_agg(
-                    CASE WHEN sensitive @> to_jsonb(place) THEN '"{REDACTED}"' ELSE args -> place END ORDER BY place
+                    CASE WHEN to_jsonb(place) IN (SELECT jsonb_array_elements(sensitive))
+                        THEN '"{REDACTED}"' ELSE args -> place END ORDER BY place
                 ), '[]')
                 FROM generate_series(0, jsonb_array_length(args) - 1) AS place
             )) ELSE '{{}}' END ||
             CASE WHEN jsonb_typeof(kwargs) = 'object' THEN jsonb_build_object('kwargs', kwargs || (
                 SELECT COALESCE(jsonb_object_agg(keyword, '{REDACTED}'::text), '{{}}')
-                FROM jsonb_object_keys(kwargs) AS keyword WHERE sensitive @> to_jsonb(keyword)
+                FROM jsonb_object_keys(kwargs) AS keyword
+                WHERE (to_jsonb(keyword) IN (SELECT jsonb_array_elements(sensitive))) IS TRUE
             )) ELSE '{{}}' END
         ) ELSE document END
         FROM (

@@ -21,7 +21,7 @@ from django.db.models.functions import Cast
 from ..constants import CELERY_MESSAGE_ARGUMENT
 from ..models import Job
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
-from ..redaction import REDACTED, hide_sensitive_arguments, redact_nested_calls, redact_secrets
+from ..redaction import REDACTED, hide_sensitive_arguments, redact_payload, redact_secrets
 from ..serialization import parse_json_for_display
 from ..tasks.parameter_names import get_parameters, has_secret_parameter, name_positional_arguments
 from ..tasks.registry import find_task_or_none
@@ -43,14 +43,12 @@ class JobValueReader:
     def read(self, text: str, *, task: str | None = None) -> Any:
         """Return the redacted value. Pass the job's `task` for a payload. Deep nesting raises RecursionError."""
         value = self.read_unredacted(text, task=task)
-        if text.count('"kwargs"') > (task is not None) or '"headers"' in text:
-            value = redact_nested_calls(value, self._redact)
-        return self._redact(value)
+        return self._redact(value) if task is None else redact_payload(value, self._redact)
 
     def read_unredacted(self, text: str, *, task: str | None = None) -> Any:
         """Return the value that `redact` receives, with positional arguments named and sensitive ones hidden."""
         value = parse_json_for_display(text)
-        if '"sensitive"' in text:
+        if task is not None and '"sensitive"' in text:
             value = hide_sensitive_arguments(value)
             # A Celery job's message is not an argument of its task.
             if _as_dict(value).get("sensitive") == [CELERY_MESSAGE_ARGUMENT]:

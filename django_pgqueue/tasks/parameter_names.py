@@ -37,8 +37,9 @@ def name_positional_arguments(
     named = payload | {"args": args[len(names) :], "kwargs": dict(zip(names, args, strict=False)) | kwargs}
     if isinstance(sensitive := payload.get("sensitive"), list):
         places = [*names, *range(len(named["args"]))]
+        positions = {item for item in sensitive if isinstance(item, int)}
         named["sensitive"] = [
-            *(place for position, place in enumerate(places) if position in sensitive),
+            *(place for position, place in enumerate(places) if position in positions),
             *(item for item in sensitive if isinstance(item, str)),
         ]
     return named

@@ -167,9 +167,9 @@ def test_no_filter_matches_a_value_that_the_project_redacts(
         return value
 
     monkeypatch.setattr(JobAdmin, "redact", redact)
-    make_job(
-        task=export.module_path, payload=payload(payload(note="flu"), "flu"), headers={"external_id": "flu"}
-    )
+    call = payload(4, "flu") | {"on_failure": {"payload": payload(note="flu")}}
+    job = make_job(task=export.module_path, payload=call, headers={"external_id": "flu"})
+    assert "flu" not in superuser_client.get(f"{JOBS}{job.pk}/download/payload/").text
     for term in ("flu", "note=flu", "note=xxx", "external_id=flu", "external_id=xxx"):
         assert find(superuser_client, term) == []
     assert "flu" not in get_page_text(select_all(superuser_client, ""))

@@ -373,6 +373,8 @@ def test_security_page_examples_work(open_page, mailoutbox, tmp_path, monkeypatc
         payload = {"args": [], "kwargs": {"diagnosis": "flu", "password": "secret", "name": "Ann"}}
         redacted = admin.site.get_model_admin(Job).redact(payload)
         assert redacted["kwargs"] == {"diagnosis": "***", "password": REDACTED, "name": "Ann"}
+        for result in ({"kwargs": "diagnosis"}, {"kwargs": ["diagnosis"]}, {"kwargs": 1}, None):
+            assert admin.site.get_model_admin(Job).redact(result) == result
         examples.send_reset_token.enqueue(User.objects.create(username="ada", email="ada@example.com").pk)
         for path in ("os.system", "antigravity.fly"):
             Job.objects.create(task=path, payload={"args": ["true"], "kwargs": {}})
