@@ -85,6 +85,26 @@ def test_many_slow_clients_do_not_block_a_request(port: Address) -> None:
         assert send_request(port, "/well")[0].status == 200
 
 
+def test_oldest_silent_clients_are_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ProbeRequestHandler, "timeout", None)
+    with ExitStack() as stack:
+        clients = []
+        for _ in range(8):  # Each request waits for the server to accept the earlier connections.
+            clients += [stack.enter_context(socket.create_connection(port, 10)) for _ in range(10)]
+            assert send_request(port, "/well")[0].status == 200
+        assert [client.recv(1) for client in clients[:40]] == [b""] * 40
+        clients[-1].sendall(b"GET /well HTTP/1.0\r\n\r\n")
+        assert clients[-1].recv(12) == b"HTTP/1.0 200"
+
+
+def test_finished_requests_do_not_displace_a_slow_client(port: Address) -> None:
+    with socket.create_connection(port, 10) as client:
+        for _ in range(80):
+            send_request(port, "/well")
+        client.sendall(b"GET /well HTTP/1.0\r\n\r\n")
+        assert client.recv(12) == b"HTTP/1.0 200"
+
+
 def test_client_that_sends_no_request_is_disconnected(port: Address, monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProbeRequestHandler.timeout == probes.CLIENT_TIMEOUT_SECONDS
     monkeypatch.setattr(ProbeRequestHandler, "timeout", 0.05)
