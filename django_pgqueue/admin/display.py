@@ -61,7 +61,7 @@ def _render_state_badge(shown_state: str) -> str:
     return render_badge(shown_state, State)
 
 
-def admin_url(page: str, *args: Any, **query: Any) -> str:
+def admin_url(page: str, /, *args: Any, **query: Any) -> str:
     """Return the URL of one of this app's pages on the current admin site.
 
     The first of `args` is the object's primary key, which is quoted. Numbers are never localized. Return an
