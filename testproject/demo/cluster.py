@@ -56,12 +56,11 @@ class WorkerCluster:
         for name in FENCED:
             self._start(_start_fenced_worker, name)
 
-    def start_command(self, name: str, arguments: str) -> None:
-        """Start a management command, whose output goes to the log file called `name`."""
+    def start_command(self, name: str, arguments: str, **variables: str) -> None:
+        """Start a management command with extra environment variables. It logs to the file called `name`."""
         command = [sys.executable, str(MANAGE), *arguments.split()]
-        self._start(
-            lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=os.environ), name
-        )
+        env = {**os.environ, **variables}
+        self._start(lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=env), name)
 
     def stop_gracefully(self) -> None:
         """Send SIGTERM to every process and wait for them to exit."""

@@ -41,7 +41,8 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
             cluster.start_fenced()
             FencedScenario(enqueue_receipts(place_orders(orders), folder), cluster, screen).run()
         simulate_statistics_before_slowdown()
-        cluster.start_command("server", f"runserver --noreload {HOST}:{port}")
+        # A debug page would show the environment to any client. Without DEBUG, only --insecure serves static files.
+        cluster.start_command("server", f"runserver --noreload --insecure {HOST}:{port}", DEBUG="false")
         for name, flags in WORKER_FLAGS.items():
             cluster.start_command(name, f"runworker --worker-id {name} --shutdown-timeout 1 {flags}")
         cluster.wait(lambda: _is_port_in_use(port), "the web server starts")
