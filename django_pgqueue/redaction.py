@@ -72,7 +72,8 @@ def _redact_dict(value: dict[str, Any]) -> dict[str, Any]:
         while redacted_name != name and (key in result or key in value):
             number = last_numbers[redacted_name] = last_numbers.get(redacted_name, 1) + 1
             key = f"{redacted_name} ({number})"
-        result[key] = REDACTED if item not in (None, "") and is_secret(name) else redact_secrets(item)
+        check_name = is_secret if len(name) < 200 else is_secret.__wrapped__  # Never cache a long name.
+        result[key] = REDACTED if item not in (None, "") and check_name(name) else redact_secrets(item)
     return result
 
 

@@ -15,7 +15,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.payloads import HideSensitiveArguments
 from django_pgqueue.monitoring.arguments import JobValueReader
 from django_pgqueue.operations.enqueue import CannotEnqueue, enqueue_task
-from django_pgqueue.redaction import REDACTED, is_secret
+from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
 from tests.admin.conftest import JOBS
 from tests.admin.test_job_list import find
 
@@ -118,3 +118,10 @@ def test_data_cannot_hide_itself_from_operators() -> None:
     payload = {"args": [], "kwargs": {"body": data}}
     assert JobValueReader().read(json.dumps(payload), task="gone.tasks.receive") == payload
     assert JobValueReader().read(json.dumps(data)) == data
+
+
+def test_long_names_are_not_kept_in_memory() -> None:
+    is_secret.cache_clear()
+    name = "a" * 1000 + "_token"
+    assert redact_secrets({name: "x", "short": "x"}) == {name: REDACTED, "short": "x"}
+    assert is_secret.cache_info().currsize == 1

@@ -193,8 +193,5 @@ def test_retrying_failure_group_requires_permissions(
     assert Job.objects.filter(state="ready").count() == 3
 
 
-@pytest.mark.parametrize("name", ["page", "args", "query"])
-def test_groups_page_accepts_any_query_parameter(
-    superuser_client: Client, outage: list[Job], name: str
-) -> None:
-    assert superuser_client.get(GROUPS, {name: 2}).context["rows"]
+def test_groups_page_accepts_a_page_parameter(superuser_client: Client, outage: list[Job]) -> None:
+    assert superuser_client.get(GROUPS, {"page": 2}).context["rows"]

@@ -84,3 +84,12 @@ def test_task_path_with_a_prefix_is_displayed_and_filtered(
     job, _other = make_job(task="other:shop.tasks.send"), make_job(task="shop.tasks.send")
     assert find(superuser_client, "", task=job.task) == find(superuser_client, job.task) == [job.pk]
     assert f"send #{job.pk}" in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
+
+
+def test_sql_hides_each_jobs_own_arguments_in_one_query(make_job: MakeJob) -> None:
+    call = {"args": ["a", "b"], "kwargs": {"c": "c", "d": "d"}}
+    payloads = [call | {"sensitive": listed} for listed in ([0, "c"], [1, "d"], [], [0, 1, "c", "d"])]
+    for payload in payloads:
+        make_job(payload=payload)
+    hidden = Job.objects.order_by("pk").values_list(HideSensitiveArguments("payload"), flat=True)
+    assert list(hidden) == [hide_sensitive_arguments(payload) for payload in payloads]

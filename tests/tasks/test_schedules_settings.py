@@ -71,6 +71,7 @@ def test_schedules_option_accepts_each_type_of_rule(set_options, schedule, expec
         ({**ENTRY, "args": "12"}, "'args' must be a list"),
         ({**ENTRY, "args": [1, 2, 3]}, "too many positional arguments"),
         ({**ENTRY, "queue": None}, "'queue' must be the name of a queue"),
+        ({**ENTRY, "args": "secret"}, "'args' must be a list or a tuple, not str"),
         ({**ENTRY, "queue": "typo"}, "Queue 'typo' is not valid"),
     ],
 )

@@ -175,7 +175,9 @@ def build_request(celery_task: Any, message: kombu.Message, hostname: str) -> An
         request = Request(message, app=celery_task.app, task=celery_task, hostname=hostname)
     except DecodeError as error:
         if isinstance(cause := error.__context__, ValueError):  # Its text can quote an argument.
-            raise DecodeError(f"The message contains an invalid value ({type(cause).__name__}).") from None
+            raise DecodeError(
+                f"A value is invalid or has an unknown type ({type(cause).__name__})."
+            ) from None
         raise
     request.request_dict.update(message.payload[2] or {}, is_eager=False)
     return request

@@ -38,4 +38,4 @@ def test_errors_do_not_quote_arguments(new_site: Callable[..., Site], pool: str)
     assert messages["retry"] == "Can't retry exhausted[retry]"
     assert messages["eager"].startswith("Can't retry exhausted[")
     assert messages["own"] == "gave up, args: two"
-    assert messages["type"] == messages["date"] == "The message contains an invalid value (ValueError)."
+    assert messages["type"] == messages["date"] == "A value is invalid or has an unknown type (ValueError)."
