@@ -112,4 +112,4 @@ class WaitForCancellation(Middleware):
 
 @task(**OPTIONS, middleware=[WaitForCancellation])
 def start_late(context: JobContext) -> None:
-    insert_effect(context, "function")
+    note("called", job=context.job_id)

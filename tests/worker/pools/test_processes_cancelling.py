@@ -154,4 +154,4 @@ def test_function_is_not_called_if_the_job_is_cancelled_in_its_middleware(harnes
     operations.cancel(job)
 
     harness.wait_state(job, "cancelled")
-    assert (harness.failures(job), get_effects(harness, job)) == ([(1, "cancelled", JOB_CANCELLED)], [])
+    assert (harness.failures(job), harness.notes("called")) == ([(1, "cancelled", JOB_CANCELLED)], [])
