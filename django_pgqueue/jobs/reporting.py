@@ -253,16 +253,18 @@ def log_retry(outcome: AttemptOutcome, *, with_traceback: bool) -> None:
 
 def log_permanent_failure(outcome: AttemptOutcome) -> None:
     """Log a permanent failure, with its traceback if there is one."""
-    lease = outcome.lease
+    lease, error = outcome.lease, outcome.error
     logger.error(
-        "Job %s (%s): attempt %s of %s failed permanently: %s",
+        "Job %s (%s): attempt %s of %s failed permanently: %s%s",
         lease.job_id,
         lease.task,
         lease.attempt,
         lease.max_attempts,
         _summarize_error(outcome),
-        exc_info=get_loggable_exception(outcome.cause, outcome.error),
-        exc_text=outcome.error and outcome.error.traceback,
+        # Error trackers ignore `exc_text`, and the exception of a child that was killed is unavailable.
+        f" (raised in {error.location})" if outcome.cause is None and error and error.location else "",
+        exc_info=get_loggable_exception(outcome.cause, error),
+        exc_text=error and error.traceback,
         extra=_build_log_fields("failed", lease, outcome.seconds, kind=outcome.kind or FailureKind.ERROR),
     )
 

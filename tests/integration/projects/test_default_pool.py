@@ -2,12 +2,14 @@
 
 import os
 import pty
+import re
 import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib.util import find_spec
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import pytest
@@ -98,6 +100,8 @@ def test_timeouts_stop_their_jobs_without_disturbing_another(site: Project, port
     assert "processes, concurrency 4" in output
     assert site.sql("SELECT state, attempts FROM django_pgqueue_job ORDER BY id")[0] == ("done", 1)
     webhook, report = site.sql("SELECT kind, traceback FROM django_pgqueue_failure ORDER BY job_id")
+    # An error tracker receives no traceback for a timeout in a child, so the message itself names the place.
+    assert re.search(r"compute_report.*failed permanently.*\(raised in .*tasks.py, line \d+\)", output)
     assert webhook[0] == "timeout" and "urlopen(" in webhook[1]
     assert report[0] == "timeout" and "number**2" in report[1]
 
@@ -222,6 +226,15 @@ def test_celery_project_forks_despite_a_thread(site: Project) -> None:
         """,
     )
     assert run_probe(site, START_THREAD)[0] == "forked"
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="needs the dev extra")
+def test_jobs_run_in_threads_under_gevent(site: Project) -> None:
+    script = site.folder / "manage.py"
+    script.write_text(f"from gevent import monkey; monkey.patch_all()\n{script.read_text()}")
+    enqueue(site, "succeed")
+    assert "threads, concurrency 4" in site.manage("runworker", "--batch")
+    assert site.sql("SELECT state FROM django_pgqueue_job") == [("done",)]
 
 
 @pytest.mark.compat
