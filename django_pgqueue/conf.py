@@ -131,8 +131,8 @@ class Options:
     #: Modules and packages from which workers may import tasks, in addition to installed apps and the
     #: project's package. Each is imported at startup, like an app's `tasks` module, so that its schedules are found.
     task_modules: Sequence[str] = ()
-    #: The dotted path of a function that each child of the process pool calls before `django.setup()`. See
-    #: [child processes](../topics/workers.md#sharing-memory-between-child-processes).
+    #: The dotted path of a function that each child of the process pool calls before `django.setup()`. Its module
+    #: must not import models or read settings. With this option, children are always spawned.
     child_initializer: str | None = None
     #: How long a job waits for a worker that has its task, and whose version of the task accepts the job's
     #: arguments, before it fails.
