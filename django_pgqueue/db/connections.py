@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -178,14 +178,9 @@ def get_idle_pooled_connections() -> list[BaseDatabaseWrapper]:
     ]
 
 
-@contextmanager
-def return_pooled_connection_afterwards(alias: str) -> Iterator[None]:
-    """Return a connection that the block takes from Django's pool, whose size must not limit jobs without queries."""
-    connection = connections[alias]
-    was_connected = connection.connection is not None  # If so, middleware may have prepared the session.
-    yield
-    if not was_connected and connection in get_idle_pooled_connections():
-        connection.close()
+def borrow_connection(alias: str) -> AbstractContextManager[None]:
+    """Return a block for the worker's own queries before a task starts. See `PersistentConnection._lend()`."""
+    return getattr(connections[alias], "pgqueue_lend", nullcontext)()
 
 
 def discard_all_connections() -> None:

@@ -101,7 +101,7 @@ class Session:
         change: The first words of the statement after which the session may hold state that a new connection would
             lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
-        is_used: Whether a statement has run since the slot last cleaned up.
+        is_used: Whether the current job has run a statement.
         can_prepare: Whether a statement that SQL's PREPARE has created lasts until the next reset. A pooler, Django's
             pool and psycopg's own prepared statements can each discard it earlier.
         has_prepared_start: Whether `jobs.start` has prepared its statement since the last reset.

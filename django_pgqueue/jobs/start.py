@@ -11,6 +11,8 @@ left. A job with `max_attempts=1` still starts at most once, for three reasons:
 - The start is fenced, so it fails after another worker has reclaimed the job.
 - After the start, the job has no attempt left, so no worker can reclaim it.
 - The slot waits for a durable commit. A crash of the server could lose an asynchronous one.
+
+If a start hangs, the pool replaces the slot, and releases the job once that slot can no longer call its function.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import NamedTuple
 from django.db import connections
 from psycopg.sql import Literal
 
-from ..db.connections import return_pooled_connection_afterwards
+from ..db.connections import borrow_connection
 from ..db.driver import RawConnection, execute_raw
 from ..db.session_state import get_session
 from .lease import Lease
@@ -75,7 +77,7 @@ def commit_start(lease: Lease, previous: AttemptOutcome | None, *, using: str) -
     After a DatabaseError, the start may have committed. Releasing the job sets `attempts` to 0 in either case.
     """
     completion: tuple[int | str | None, ...] = (None,) * len(_PREVIOUS_PARAMS)
-    with return_pooled_connection_afterwards(using):
+    with borrow_connection(using):
         # The loop must save an urgent outcome itself, because the same transaction unblocks other jobs.
         if previous is not None and previous.finished_at is None and not previous.is_urgent:
             completion = (*previous.lease.key, previous.lease.is_strict, previous.result)

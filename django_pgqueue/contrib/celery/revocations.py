@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from hashlib import sha256
 
-from ...db.connections import return_pooled_connection_afterwards
+from ...db.connections import borrow_connection
 from ...db.sql import fetch_all
 from ...models.revocation import REVOCATION_PERIOD, Revocation
 
@@ -37,7 +37,7 @@ def is_revoked(job_id: int, enqueued: int, keys: Sequence[str], *, using: str) -
         "since": enqueued - REVOCATION_PERIOD // timedelta(microseconds=1),
         "id": job_id,
     }
-    with return_pooled_connection_afterwards(using):
+    with borrow_connection(using):
         rows = fetch_all(SELECT_REVOCATIONS, params, using)
         return bool(rows and fetch_all(SELECT_APPLICABLE_REVOCATIONS, params, using))
 

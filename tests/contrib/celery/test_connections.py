@@ -1,5 +1,6 @@
 """The transport runs no needless queries, and returns the connections that it takes from Django's pool."""
 
+import psycopg
 import pytest
 
 from .harness import Client, Site
@@ -73,3 +74,41 @@ def test_pool_size_does_not_limit_tasks_without_queries(new_site, key: str) -> N
     assert "postponed" not in worker.output
     site.open_gate(key)
     assert [site.wait_for_result(each) for each in site.run("ids")] == [("SUCCESS", 1)] * 6
+
+
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_first_query_replaces_a_connection_that_was_lost_after_the_revocation_lookup(
+    new_site, key: str, pool: str
+) -> None:
+    site = new_site()
+    site.start_worker(f"--pool={pool}", "--concurrency=1")
+    celery_id = site.run("wait_and_write.delay(key).id", key=key)
+    site.wait_for_note(key, "waiting")
+    assert site.sql(
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name ~ '^pgqueue .* job'"
+    )
+    site.open_gate(key)
+    assert (site.wait_for_result(celery_id), site.count_rows(key)) == (("SUCCESS", None), 1)
+
+
+IMPATIENT = """
+    from celery.signals import worker_init
+
+    @worker_init.connect
+    def shorten_time_limit(**kwargs):
+        from django_pgqueue.worker.process import stuck_commits
+
+        stuck_commits.STUCK_SECONDS = 1
+"""
+
+
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_task_is_postponed_if_its_revocation_lookup_hangs(new_site, key: str, pool: str) -> None:
+    site = new_site(IMPATIENT)
+    worker = site.start_worker(f"--pool={pool}", "--concurrency=1", "--prefetch=0")
+    with psycopg.connect(site.database_url) as session:
+        session.execute("LOCK TABLE django_pgqueue_revocation")
+        celery_id = site.run("record.delay(key=key).id", key=key)
+        worker.wait_for(lambda: "postponed, because of an error before the task started" in worker.output)
+    assert (site.wait_for_result(celery_id)[0], site.events(key)) == ("SUCCESS", ["record"])

@@ -84,9 +84,10 @@ class ProcessesConfig(AppConfig):
             replace_attribute(reclaimer, "MAX_SCAN_DELAY_SECONDS", 600.0)
         if FAULTS & {"impatient", "patient"}:
             from django_pgqueue.worker import service
+            from django_pgqueue.worker.pools import processes, threads
             from django_pgqueue.worker.process import stuck_commits
 
-            for module in (service, stuck_commits):
+            for module in (service, stuck_commits, processes, threads):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(record_finished_slowly)

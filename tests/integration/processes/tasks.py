@@ -94,6 +94,22 @@ def hold(context: JobContext, gate: str) -> int:
 
 
 @task(takes_context=True)
+def query_after_gate(context: JobContext, gate: str) -> bool:
+    """Run a first query once the gate opens, and return whether the claim had only reserved the job."""
+    note("started", job=context.job_id)
+    wait_for_gate(gate)
+    backend_pid()
+    return context.claimed_job.lease.is_reserved
+
+
+@task
+def abandon_query() -> None:
+    """Stop waiting for a query, which blocks if the test has locked its table."""
+    with suppress(TimeoutError):
+        asyncio.run(asyncio.wait_for(Order.objects.acount(), 0.3))
+
+
+@task(takes_context=True)
 def hold_first(context: JobContext, gate: str) -> int:
     """Run until the gate opens in the first generation only."""
     note("started", job=context.job_id, generation=context.generation, attempt=context.attempt)

@@ -164,6 +164,31 @@ def test_job_whose_connection_is_lost_during_its_start_runs_later(harness: Proce
 
 
 @both_pools
+def test_first_query_replaces_a_connection_that_was_lost_after_the_start(
+    harness: ProcessHarness, pool: str
+) -> None:
+    with harness.after_short_jobs():
+        job = harness.enqueue("query_after_gate", "gate", max_attempts=1)
+    worker = harness.worker("--pool", pool, "--concurrency", "1")
+    harness.wait_note("started", job)
+    harness.terminate_once_connected(worker, "job")
+    harness.open("gate")
+    harness.wait(lambda: harness.job(job)["finished_at"], "the job has finished")
+    assert (harness.failures(job), harness.job(job)["result"]) == ([], True)
+
+
+@both_pools
+def test_start_that_hangs_frees_its_slot_and_costs_no_attempt(harness: ProcessHarness, pool: str) -> None:
+    worker, ids = reserve_jobs(harness, pool, faults="keep-prefetched,impatient")
+    with block_next_start(harness, worker):
+        harness.wait(lambda: harness.brief(ids[0])[:2] != ("running", 1), "the job is released", 20)
+    harness.wait_all_done(304)
+    stop(worker)
+    assert f"Job {ids[0]} ({TASKS}.mark): no reply from the database for 2 s" in worker.output
+    assert_no_attempt_was_lost(harness, ids, ran=ids)
+
+
+@both_pools
 def test_jobs_run_even_if_every_start_fails(harness: ProcessHarness, pool: str) -> None:
     harness.sql(
         f"ALTER TABLE {JOBS} ADD CONSTRAINT refuse CHECK (current_query() !~ 'EXECUTE pgqueue_start')"

@@ -56,6 +56,12 @@ def wait(key):
 
 
 @shared_task
+def wait_and_write(key):
+    wait_at_gate(key)
+    Row.objects.create(key=key)
+
+
+@shared_task
 def describe(*args, **kwargs):
     return ascii((args, kwargs))
 
