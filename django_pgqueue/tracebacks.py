@@ -6,7 +6,11 @@ import os
 import re
 import sys
 import traceback
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
+from traceback import FrameSummary
+from types import FrameType
 from typing import Any
 
 from .exceptions import UnsupportedType
@@ -15,6 +19,7 @@ from .serialization import get_class_path, sanitize_text
 UNRENDERABLE = "<could not be rendered>"
 MAX_MESSAGE_CHARS = 4_000
 MAX_TRACEBACK_CHARS = 40_000
+_PACKAGE_PREFIX = os.path.dirname(__file__) + os.sep
 _STDLIB_PREFIX = os.path.dirname(traceback.__file__) + os.sep
 # The lines that start a traceback and a frame, except those of an exception group's members.
 _TRACEBACK_START = re.compile(
@@ -38,40 +43,64 @@ class FormattedException:
     is_fallback: bool = False  # Whether formatting the exception raised an error.
 
 
-def format_exception_as_text(error: BaseException) -> FormattedException:
+def format_exception_as_text(error: BaseException, stack: Sequence[FrameSummary] = ()) -> FormattedException:
     """Convert an exception to length-limited text that PostgreSQL can store. Never raises.
 
     The traceback omits the worker's frames that lead to the task. The exception itself is not changed.
     If the traceback cannot be formatted, a plain list of frames is used, without chained exceptions or notes.
+    `stack`, if given, replaces the frames that raised the exception.
     """
     # django.tasks records an unsupported type as a TypeError.
     recorded = TypeError() if issubclass(type(error), UnsupportedType) else error
     name = _render_text_or_placeholder(lambda: get_class_path(recorded), 500)
     message = _render_text_or_placeholder(lambda: str(error), MAX_MESSAGE_CHARS)
-    text = _render_text_or_placeholder(lambda: _format_traceback(error), MAX_TRACEBACK_CHARS)
+    text = _render_text_or_placeholder(lambda: _format_traceback(error, stack), MAX_TRACEBACK_CHARS)
     is_fallback = UNRENDERABLE in (name, message, text)
     if text == UNRENDERABLE:
         text = _render_text_or_placeholder(
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
+    location = _render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS)
+    if stack and (line := find_task_line(text)):
+        location = ", line ".join(line)
     return FormattedException(
         exception_class=name,
         message=message,
         traceback=text,
-        location=_render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS),
+        location=location,
         is_fallback=is_fallback,
     )
 
 
-def _format_traceback(error: BaseException) -> str:
+def _format_traceback(error: BaseException, stack: Sequence[FrameSummary]) -> str:
     """Format an exception as Python does, but trim its stack and those of its chained and grouped exceptions."""
     summary = traceback.TracebackException.from_exception(error, compact=True)
+    summary.stack[:] = stack or summary.stack
     pending = [summary]
     while pending:
         current = pending.pop()
         del current.stack[: _count_leading_worker_frames([frame.filename for frame in current.stack])]
         pending += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
     return "".join(summary.format())
+
+
+def get_thread_frames(thread_id: int | None) -> list[FrameType]:
+    """Return the frames that a thread is running, outermost first, or an empty list if there is no such thread."""
+    innermost = sys._current_frames().get(thread_id or 0)
+    return [frame for frame, _line in traceback.walk_stack(innermost)][::-1] if innermost else []
+
+
+def extract_task_stack(frames: Sequence[FrameType], *, below: str) -> list[FrameSummary]:
+    """Summarize the frames that code in the directory `below` has called, except for the worker's own.
+
+    The summaries keep no local variables alive, and read their source lines only when they are formatted.
+    """
+    called = dropwhile(lambda frame: not frame.f_code.co_filename.startswith(below), frames)
+    return [
+        FrameSummary(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name, lookup_line=False)
+        for frame in dropwhile(lambda frame: _is_worker_file(frame.f_code.co_filename), called)
+        if not frame.f_code.co_filename.startswith(_PACKAGE_PREFIX)
+    ]
 
 
 def _count_leading_worker_frames(paths: list[str]) -> int:

@@ -26,6 +26,7 @@ from .driver import (
     RawConnection,
     cancel_running_query,
     enable_stale_statement_retry,
+    has_running_query,
     install_pool_health_check,
 )
 from .session_state import reset_pooled_session, watch_session
@@ -221,13 +222,18 @@ class ConnectionTracker:
         ]
         return pids, [name for name in names if name]
 
-    def cancel_queries(self) -> None:
-        """Cancel the queries that are running on the tracked connections, and keep the connections open."""
+    def get_busy_connections(self) -> list[RawConnection]:
+        """Return the tracked connections on which a query is running."""
         with self._lock:
-            opened = list(self._opened)
-        for connection in opened:
-            if (raw := connection.connection) is not None:
-                cancel_running_query(raw)
+            raws = [connection.connection for connection in self._opened]
+        return [raw for raw in raws if raw is not None and has_running_query(raw)]
+
+    def cancel_queries(self) -> bool:
+        """Cancel the running queries, and return whether there were any. The connections stay open."""
+        busy = self.get_busy_connections()
+        for raw in busy:
+            cancel_running_query(raw)
+        return bool(busy)
 
     def shut_down_sockets(self, *, permanently: bool = False) -> None:
         """Shut down the sockets of the open connections, so that blocked calls return with an error.

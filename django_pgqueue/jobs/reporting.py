@@ -254,6 +254,8 @@ def log_retry(outcome: AttemptOutcome, *, with_traceback: bool) -> None:
 def log_permanent_failure(outcome: AttemptOutcome) -> None:
     """Log a permanent failure, with its traceback if there is one."""
     lease, error = outcome.lease, outcome.error
+    # Error trackers ignore `exc_text`. A killed child's exception is gone, and a timeout may be raised at a later line.
+    needs_location = outcome.cause is None or outcome.kind is FailureKind.TIMEOUT
     logger.error(
         "Job %s (%s): attempt %s of %s failed permanently: %s%s",
         lease.job_id,
@@ -261,8 +263,7 @@ def log_permanent_failure(outcome: AttemptOutcome) -> None:
         lease.attempt,
         lease.max_attempts,
         _summarize_error(outcome),
-        # Error trackers ignore `exc_text`, and the exception of a child that was killed is unavailable.
-        f" (raised in {error.location})" if outcome.cause is None and error and error.location else "",
+        f" (raised in {error.location})" if needs_location and error and error.location else "",
         exc_info=get_loggable_exception(outcome.cause, error),
         exc_text=error and error.traceback,
         extra=_build_log_fields("failed", lease, outcome.seconds, kind=outcome.kind or FailureKind.ERROR),

@@ -1,5 +1,6 @@
 """Tests for the grace period after a timeout, and for the subprocesses of jobs that are stopped."""
 
+import linecache
 import os
 import signal
 import sys
@@ -7,6 +8,7 @@ import sys
 import psutil
 import pytest
 
+from django_pgqueue.tracebacks import find_task_line
 from tests.support.harness import ProcessHarness
 from tests.worker.tools import get_effects
 
@@ -78,6 +80,60 @@ def test_timeout_is_not_swallowed_by_a_template_or_a_fenced_block(harness: Proce
         harness.wait_state(job, "failed")
         assert (harness.failures(job), get_effects(harness, job)) == (TIMEOUT_FAILURES, [])
     assert harness.notes("sent") == []
+
+
+@pytest.mark.slow
+def test_task_that_returns_late_is_done_only_in_a_thread_and_unless_transactional(
+    harness: ProcessHarness, pool: str
+) -> None:
+    plain, transactional = (
+        harness.enqueue(f"{TASKS}.{name}", max_attempts=1) for name in ("commit_late", "complete_late")
+    )
+    worker = harness.worker("--pool", pool, "--concurrency", "2", "--batch", "-v", "2", wait=False)
+    assert worker.wait() == 0
+    is_done = pool == "threads"
+    assert (harness.failures(plain), get_effects(harness, plain)) == (
+        ([], ["row"]) if is_done else (TIMEOUT_FAILURES, [])
+    )
+    assert (harness.failures(transactional), get_effects(harness, transactional)) == (TIMEOUT_FAILURES, [])
+    assert ("commit_late): done" in worker.output) == is_done
+    totals = "SELECT sum(done) AS done, sum(failed) AS failed FROM django_pgqueue_jobstats"
+    assert harness.sql(totals) == [{"done": int(is_done), "failed": 2 - is_done}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "name"), [("threads", "charge_late"), ("threads", "acharge_late"), ("processes", "acharge_late")]
+)
+def test_side_effect_that_returns_late_is_saved_before_the_timeout_is_raised(
+    harness: ProcessHarness, pool: str, name: str
+) -> None:
+    job = harness.enqueue(f"{TASKS}.{name}", max_attempts=2)
+    harness.worker("--pool", pool, "--concurrency", "1")
+    harness.wait(lambda: harness.job(job)["finished_at"], "the job has finished")
+    assert (len(harness.notes("called")), harness.failures(job)) == (1, TIMEOUT_FAILURES)
+    assert harness.job(job)["result"] == "receipt"
+
+
+@pytest.mark.slow
+@pytest.mark.compat
+def test_error_and_log_show_where_the_task_was_at_its_timeout(harness: ProcessHarness, pool: str) -> None:
+    cases = [("download_and_query",), ("download_past_grace_period",)]
+    cases += [("adownload", how) for how in ("await", "sync_to_async", "blocking")]
+    jobs = {harness.enqueue(f"{TASKS}.{name}", *args, max_attempts=1): name for name, *args in cases}
+    worker = harness.worker("--pool", pool, "--concurrency", "4", "--batch", wait=False)
+    assert worker.wait() == 0
+    for job, name in jobs.items():
+        (failure,) = harness.sql("SELECT traceback FROM django_pgqueue_failure WHERE job_id = %s", job)
+        stack = failure["traceback"].rpartition("Traceback (most recent call last):\n")[2]
+        assert stack.partition("\n")[0].endswith(f", in {name}")
+        assert "/django_pgqueue/" not in stack
+        path, line = find_task_line(failure["traceback"])
+        assert "The slow line" in linecache.getline(path, int(line))
+        (record,) = (
+            each for each in worker.output.splitlines() if f"Job {job} " in each and "failed" in each
+        )
+        assert record.endswith(f"(raised in {path}, line {line})")
 
 
 @pytest.mark.slow

@@ -106,6 +106,61 @@ def reach_end_of_fence_after_timeout(context: JobContext) -> None:
             time.sleep(0.01)
 
 
+def call_slow_service(context: JobContext) -> str:
+    note("called", job=context.job_id)
+    while not context.claimed_job.is_stopped_by_timeout:
+        time.sleep(0.01)
+    time.sleep(0.2)
+    return "receipt"
+
+
+@task(**OPTIONS)
+def commit_late(context: JobContext) -> str:
+    with transaction.atomic():
+        insert_effect(context, "row")
+        return call_slow_service(context)
+
+
+@task(**OPTIONS, transactional=True)
+def complete_late(context: JobContext) -> None:
+    insert_effect(context, "row")
+    call_slow_service(context)
+
+
+@task(**OPTIONS)
+def charge_late(context: JobContext) -> str:
+    return context.once("charge", call_slow_service, context)
+
+
+@task(**OPTIONS)
+async def acharge_late(context: JobContext) -> str:
+    return await context.aonce("charge", call_slow_service, context)
+
+
+def download() -> None:
+    time.sleep(3)  # The slow line.
+
+
+@task(**OPTIONS)
+def download_and_query(context: JobContext) -> None:
+    download()
+    run_query(0)
+
+
+@task(**{**OPTIONS, "timeout_grace": timedelta(seconds=1)})
+def download_past_grace_period(context: JobContext) -> None:
+    download()
+
+
+@task(**OPTIONS)
+async def adownload(context: JobContext, how: str) -> None:
+    if how == "blocking":
+        download()
+    elif how == "sync_to_async":
+        await sync_to_async(download)()
+    await asyncio.sleep(300)  # The slow line.
+
+
 @task(**OPTIONS, no_retry_on=(Exception,))
 def never_retry(context: JobContext) -> None:
     run_query()

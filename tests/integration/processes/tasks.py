@@ -19,6 +19,7 @@ from django.utils import timezone, translation
 
 from django_pgqueue import Backoff, JobContext, Snooze, task
 from django_pgqueue.exceptions import JobTimeout
+from django_pgqueue.models import Revocation
 from django_pgqueue.worker.pools.child import ChildJobRunner
 from tests.support.patching import replace_attribute
 
@@ -106,7 +107,7 @@ def query_after_gate(context: JobContext, gate: str) -> bool:
 def abandon_query() -> None:
     """Stop waiting for a query, which blocks if the test has locked its table."""
     with suppress(TimeoutError):
-        asyncio.run(asyncio.wait_for(Order.objects.acount(), 0.3))
+        asyncio.run(asyncio.wait_for(Revocation.objects.acount(), 0.3))
 
 
 @task(takes_context=True)

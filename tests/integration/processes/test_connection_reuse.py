@@ -102,7 +102,7 @@ def test_silently_dropped_connection_does_not_use_up_a_job_attempt(
 def test_query_that_a_job_abandons_under_asyncio_run_is_cancelled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker("--pool", pool, "--concurrency", "2")
     with harness.connect() as session, session.transaction():
-        session.execute("LOCK TABLE shop_order")
+        session.execute("LOCK TABLE django_pgqueue_revocation")
         harness.enqueue_many("abandon_query", 4)
         harness.wait_all_done(4)
         harness.wait(lambda: not harness.sessions(worker, "job"), "the jobs' connections are closed", 10)

@@ -14,6 +14,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Permission
@@ -282,6 +283,7 @@ def test_timeout_does_not_skip_the_rollback_of_a_savepoint(make_harness: MakeHar
             create_order("dry run")
             transaction.set_rollback(True)
             wait_for_timeout()
+        check()
 
     run_until_timeout(make_harness(1), body)
     assert get_orders() == []
@@ -349,6 +351,54 @@ def test_template_in_an_async_task_does_not_swallow_the_cancelled_query(make_har
 
     assert harness.wait_for_results(*harness.submit(body, task=acall_with_grace)) == ["timeout"]
     assert (inner, outer) == ([JobTimeout], [asyncio.CancelledError])
+
+
+# A task that returns during the grace period.
+
+
+def test_task_that_returns_without_noticing_its_timeout_is_done(make_harness: MakeHarness) -> None:
+    def body() -> None:
+        with transaction.atomic(), transaction.atomic():
+            create_order("slow")
+            wait_for_timeout()
+
+    make_harness(1).run(body, task=call_with_grace)
+    assert get_orders() == ["slow"]
+
+
+def test_statement_that_is_running_in_only_one_later_round_is_spared(make_harness: MakeHarness) -> None:
+    def body() -> None:
+        execute()
+        # The first round asks twice. The second then finds a statement, such as a COMMIT.
+        replies = [[], [], [connection.connection], [], [], []]
+        CURRENT_JOB.get().connections.get_busy_connections = lambda: replies.pop(0) if replies else []
+        while replies:
+            time.sleep(0.01)
+
+    make_harness(1).run(body, task=call_with_grace)
+
+
+def check_on_another_thread() -> None:
+    wait_for_timeout()
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(copy_context().run, check)
+
+
+def ignore_cancelled_query() -> None:
+    with suppress(psycopg.errors.QueryCanceled):
+        psycopg.Cursor(connection.connection).execute(SLEEP)  # This cursor never raises JobTimeout.
+
+
+def ignore_later_cancelled_query() -> None:
+    wait_for_timeout()
+    ignore_cancelled_query()
+
+
+@pytest.mark.parametrize(
+    "notice", [check_on_another_thread, ignore_cancelled_query, ignore_later_cancelled_query]
+)
+def test_task_that_returns_after_part_of_it_was_interrupted_fails(make_harness: MakeHarness, notice) -> None:
+    run_until_timeout(make_harness(1), lambda: (execute(), notice()))
 
 
 # After the job is terminated.
@@ -557,3 +607,30 @@ def test_terminated_job_is_logged_once_and_is_a_runaway_only_if_it_computes(
     assert all(
         part in message for part in (f"Job 0 ({job.lease.task})", "context.check()", "--pool processes")
     )
+
+
+@pytest.mark.skipif(not hasattr(time, "pthread_getcpuclockid"), reason="needs each thread's CPU clock")
+def test_cpu_time_of_terminated_jobs_is_added_up(
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(threads, "STUCK_AFTER_SECONDS", 0)
+    monkeypatch.setattr(threads, "RUNAWAY_CPU_SECONDS", 0.15)
+    harness, step, is_runaway = make_harness(1), threading.Barrier(2, timeout=SECONDS), []
+
+    def body() -> None:
+        step.wait()
+        step.wait()
+        until = time.thread_time() + 0.1
+        while time.thread_time() < until:
+            pass
+        step.wait()
+        harness.gate.wait()
+
+    for _ in range(2):
+        (job,) = harness.submit(body)
+        step.wait()
+        harness.supervisor.cancel(job, forced=True)
+        step.wait()
+        step.wait()
+        is_runaway.append(harness.pool.has_runaway_thread)
+    assert is_runaway == [False, True]
