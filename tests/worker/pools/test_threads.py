@@ -14,6 +14,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.exceptions import Snooze
+from django_pgqueue.jobs.start import CommittedStart
 from django_pgqueue.log import CURRENT_JOB
 from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
@@ -342,3 +343,29 @@ def test_slow_jobs_that_snooze_are_not_prefetched(make_harness: MakeHarness) -> 
         estimator = Prefetcher(harness.pool, slots=1)
         estimator.record_outcomes([job.outcome] * 20)
         assert estimator.count == 0
+
+
+def test_job_whose_start_returns_too_late_never_runs_and_is_not_blamed(
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Closing the slot's connections does not end a start that waits for Django's pool."""
+    harness, is_starting, calls = make_harness(1), threading.Event(), []
+
+    def commit_start(*args: object, **kwargs: object) -> CommittedStart:
+        is_starting.set()
+        harness.gate.wait()
+        return CommittedStart(has_revocations=False)
+
+    monkeypatch.setattr("django_pgqueue.worker.attempt.executor.commit_start", commit_start)
+    monkeypatch.setattr("django_pgqueue.worker.pools.threads.STUCK_SECONDS", -1)
+    monkeypatch.setattr("django_pgqueue.worker.pools.threads.STUCK_AFTER_SECONDS", -1)
+    job = harness.create_job(lambda: calls.append("called"))
+    job.lease = job.lease._replace(is_reserved=True)
+    harness.pool.submit([job])
+    harness.wait(is_starting.is_set, "the job is starting")
+    harness.pool.clean_up()
+    assert (harness.wait_for_results(job), harness.pool.get_stuck_tasks()) == (["released"], [])
+    harness.run(noop)
+    harness.gate.set()
+    harness.wait(lambda: not harness.pool.is_busy, "the old thread has exited")
+    assert (calls, [record.event for record in caplog.records]) == ([], ["statement_stuck"])
