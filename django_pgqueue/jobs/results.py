@@ -158,13 +158,15 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
+                Required inside a job, which occupies a worker slot while it waits. Prefer `chain()` there.
 
         Returns:
             This result, refreshed.
 
         Raises:
             TimeoutError: If the job has not finished within `timeout`.
-            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits.
+            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits,
+                or if the caller is a job and `timeout` is None.
             TaskResultDoesNotExist: If the job was deleted.
             TypeError: If `timeout` is not a timedelta, a number or None.
 
@@ -185,13 +187,15 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
 
         Args:
             timeout: The maximum time to wait, as a timedelta or in seconds. By default, wait indefinitely.
+                Required inside a job, which occupies a worker slot while it waits. Prefer `chain()` there.
 
         Returns:
             This result, refreshed.
 
         Raises:
             TimeoutError: If the job has not finished within `timeout`.
-            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits.
+            RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits,
+                or if the caller is a job and `timeout` is None.
             TaskResultDoesNotExist: If the job was deleted.
             TypeError: If `timeout` is not a timedelta, a number or None.
         """

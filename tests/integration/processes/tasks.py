@@ -33,6 +33,19 @@ def noop() -> None:
     """Do nothing."""
 
 
+@task()
+def wait_for_other_job(job_id: str, seconds: float | None) -> str:
+    """Wait for a job of `noop`, and return its status."""
+    return str(noop.get_result(job_id).wait(seconds).status)
+
+
+@task()
+async def await_other_job(job_id: str, seconds: float | None) -> str:
+    """The async version of `wait_for_other_job`."""
+    result = await noop.aget_result(job_id)
+    return str((await result.await_(seconds)).status)
+
+
 @task(takes_context=True)
 def mark(context: JobContext, text: str = "") -> int:
     """Record that the job ran and return its generation."""
