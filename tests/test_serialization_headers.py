@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from random import Random
 from typing import Any
 
 import pytest
 from django.db import connection
 
-from django_pgqueue import task
+from django_pgqueue import chain, task
 from django_pgqueue.compat import InvalidTask
+from django_pgqueue.jobs.amend import replace_headers
 from django_pgqueue.models import Job
+from django_pgqueue.models.querysets import match_indexed_header
 from django_pgqueue.serialization import MAX_HEADERS_BYTES, decode_headers
+from tests.support.tools import claim_one
 
 
 @task
@@ -74,14 +78,47 @@ def test_non_object_headers_decode_as_empty(text: str | None) -> None:
     assert decode_headers(text) == {}
 
 
+# Random text, because PostgreSQL compresses index entries.
+LONG_TEXT = Random(0).randbytes(2000).hex()
+WIDE_TEXT = "".join(map(chr, Random(0).sample(range(0x10000, 0x100000), 5000)))
+
+
 @pytest.mark.django_db
-def test_filtering_by_header_uses_index() -> None:
+@pytest.mark.parametrize("header", ["external_id", "parent_job"])
+def test_indexed_header_accepts_long_and_oddly_typed_values(header: str) -> None:
+    greet.enqueue("Ann")
+    lease = claim_one()
+    for value in (LONG_TEXT, [LONG_TEXT], {LONG_TEXT: 1}, 7**4000, 1.5, True, None, ""):
+        headers = {header: value}
+        with_header = greet.using(headers=headers)
+        with_header.enqueue("Ann")
+        with_header.enqueue_many(["Ann", "Bob"])
+        chain(with_header.s("Ann"), with_header.s("Bob")).enqueue()
+        replace_headers(lease, headers, using="default")
+        assert Job.objects.filter(headers=headers).count() == 6
+    for unvalidated in ({header: WIDE_TEXT}, [header], header, 1):
+        Job.objects.create(task="t", headers=unvalidated)
+        Job.objects.update(headers=unvalidated)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("header", ["external_id", "parent_job"])
+def test_lookup_by_indexed_header_compares_the_whole_value_and_its_type(header: str) -> None:
+    values: list[str | int] = [7, "7", "", "null", "%s'\"\\", LONG_TEXT, f"{LONG_TEXT}x", WIDE_TEXT]
+    jobs = [Job.objects.create(task="t", headers={header: value}) for value in values]
+    assert [Job.objects.get(match_indexed_header(header, value)) for value in values] == jobs
+
+
+@pytest.mark.django_db
+def test_other_unique_headers_take_no_space_in_indexes() -> None:
     with connection.cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO django_pgqueue_job (task, headers) SELECT 't', CASE WHEN n % 10 = 0"
-            " THEN jsonb_build_object('tenant', n) END FROM generate_series(1, 20000) AS n"
-        )
-        cursor.execute("ANALYZE django_pgqueue_job")
-    found = Job.objects.filter(headers__contains={"tenant": 500})
-    assert found.count() == 1
-    assert "pgqueue_job_headers" in found.order_by("-pk")[:50].explain()
+        cursor.execute("CREATE TEMPORARY TABLE copied (LIKE django_pgqueue_job INCLUDING ALL)")
+        sizes = []
+        for headers in ("NULL", "jsonb_build_object('traceparent', n)"):
+            cursor.execute("TRUNCATE copied")
+            cursor.execute(
+                f"INSERT INTO copied (task, headers) SELECT 't', {headers} FROM generate_series(1, 2000) AS n"
+            )
+            cursor.execute("SELECT pg_indexes_size('copied')")
+            sizes.append(cursor.fetchone())
+    assert sizes[0] == sizes[1]

@@ -20,6 +20,7 @@ from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models import Worker
+from ..models.querysets import match_indexed_header
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.status import get_configured_queue_names
 from .page_state import get_page_state
@@ -165,7 +166,7 @@ class ParentJobFilter(IdFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs that the selected job has enqueued."""
         pk = self.get_id()
-        return queryset if pk is None else queryset.filter(headers__contains={PARENT_JOB_HEADER: pk})
+        return queryset if pk is None else queryset.filter(match_indexed_header(PARENT_JOB_HEADER, pk))
 
 
 class PaginationCursorFilter(IdFilter):

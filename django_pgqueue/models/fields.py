@@ -1,6 +1,6 @@
-"""Custom fields and indexes for the queue's models.
+"""Custom fields for the queue's models.
 
-Django's `ArrayField` and `GinIndex` require `django.contrib.postgres` in INSTALLED_APPS. The minimal versions
+Django's `ArrayField` requires `django.contrib.postgres` in INSTALLED_APPS. The minimal versions
 in this module do not.
 """
 
@@ -72,11 +72,3 @@ class ReadableJSONField(models.JSONField):
         """Appear in migrations as Django's JSONField, which has the same column type."""
         name, _, args, kwargs = super().deconstruct()
         return name, "django.db.models.JSONField", args, kwargs
-
-
-class GinIndex(models.Index):
-    """A PostgreSQL GIN index."""
-
-    def create_sql(self, model: Any, schema_editor: Any, using: str = "", **kwargs: Any) -> Any:
-        """Return the CREATE INDEX statement with the GIN access method."""
-        return super().create_sql(model, schema_editor, using=" USING gin", **kwargs)

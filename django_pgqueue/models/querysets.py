@@ -20,6 +20,7 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import Now
+from django.db.models.lookups import Exact, Range
 
 from ..constants import (
     EXTERNAL_ATTEMPT_HEADER,
@@ -61,6 +62,42 @@ class FromEpochMicroseconds(Func):
 
     def __init__(self, microseconds: int) -> None:
         super().__init__(Value(microseconds, BigIntegerField()))
+
+
+# A B-tree rejects an entry of over 2,700 bytes, so only the start of a header is indexed. The "C" collation is the
+# fastest. Changing this expression requires a migration that rebuilds both indexes.
+_HEADER_PREFIX_CHARS = 200
+_HEADER_PREFIX = f"""(left(%(expressions)s ->> '%(header)s', {_HEADER_PREFIX_CHARS}) COLLATE "C")"""
+
+
+class HeaderPrefix(Func):
+    """The start of a header's text, which is the key of pgqueue_job_external_id and pgqueue_job_parent_job."""
+
+    template = _HEADER_PREFIX
+    output_field = TextField()
+
+    def __init__(self, header: str) -> None:
+        super().__init__("headers", header=header)
+
+
+def match_indexed_header(header: str, value: str | int) -> Q:
+    """Return a condition that finds jobs by their `external_id` or `parent_job` header, using its index.
+
+    PostgreSQL ignores the statistics of a partial index, and assumes that each value matches one job in 200. It
+    would then scan the table for a batch of values. The redundant range lowers that estimate to one in 40,000.
+    The last condition checks the value's type and the rest of its text.
+    """
+    key, prefix = HeaderPrefix(header), str(value)[:_HEADER_PREFIX_CHARS]
+    return Q(Exact(key, prefix), Range(key, (prefix, prefix)), headers__contains={header: value})
+
+
+def build_same_header_sql(header: str, column: str, other: str) -> str:
+    """Return `match_indexed_header()` as SQL, for a headers column and an SQL expression with the wanted headers."""
+    key, prefix = (_HEADER_PREFIX % {"expressions": each, "header": header} for each in (column, other))
+    return (
+        f"{key} = {prefix} AND {key} BETWEEN {prefix} AND {prefix}"
+        f" AND {column} -> '{header}' = {other} -> '{header}'"
+    )
 
 
 # Matches the Queue rows that are currently paused, according to the database clock.
@@ -117,8 +154,10 @@ class JobQuerySet(QuerySet["Job"]):
 
     def with_external_id(self, external_id: str) -> Self:
         """Return the jobs whose `external_id` header is this string, newest first."""
-        # Ordering by `id + 0` makes PostgreSQL use pgqueue_job_headers instead of scanning the primary key.
-        return self.filter(headers__contains={EXTERNAL_ID_HEADER: external_id}).order_by((F("id") + 0).desc())
+        # Ordering by `id + 0` makes PostgreSQL use pgqueue_job_external_id instead of scanning the primary key.
+        return self.filter(match_indexed_header(EXTERNAL_ID_HEADER, external_id)).order_by(
+            (F("id") + 0).desc()
+        )
 
     def with_unique_key(self, task: str, unique_key: str) -> Self:
         """Filter to the unfinished job of this task, if any, that currently holds this unique key."""

@@ -46,7 +46,7 @@ from ..formatting import clamp_datetime_for_display, format_duration, format_num
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
-from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE
+from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE, build_same_header_sql
 from ..tracebacks import MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. The admin's lists have older failures and rejections.
@@ -273,11 +273,12 @@ def fetch_job_history_records(
 
 
 # The IDs of the first jobs that name a job as their parent, with one more than is shown. MATERIALIZED hides the LIMIT
-# from the planner, which might otherwise scan the table in the hope of early matches. Index: pgqueue_job_headers.
+# from the planner, which might otherwise scan the table in the hope of early matches. Index: pgqueue_job_parent_job.
 _CHILD_IDS = f"""to_jsonb(ARRAY(
     WITH child AS MATERIALIZED (
-        SELECT j.id FROM django_pgqueue_job AS j
-        WHERE j.headers @> jsonb_build_object('{PARENT_JOB_HEADER}', %s::bigint)
+        SELECT j.id
+        FROM django_pgqueue_job AS j, (SELECT jsonb_build_object('{PARENT_JOB_HEADER}', %s::bigint)) AS wanted (headers)
+        WHERE {build_same_header_sql(PARENT_JOB_HEADER, "j.headers", "wanted.headers")}
     )
     SELECT id FROM child LIMIT {MAX_SHOWN_RELATED_JOBS + 1}))"""
 

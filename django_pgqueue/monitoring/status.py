@@ -26,6 +26,7 @@ from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..formatting import format_number
 from ..models import Worker
+from ..models.querysets import build_same_header_sql
 from ..policies.limits import EFFECTIVE_LIMITS
 from ..policies.queues import IS_PAUSED
 from .counts import QUEUE_COUNTS, CappedCount, count_jobs_by_limit, count_jobs_by_queue
@@ -454,7 +455,7 @@ def format_failure_cause(exception_class: str, kind: str) -> str:
 
 # Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
 # backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
-# was retried as a new job, its later attempts are found through pgqueue_job_headers. They are aggregated, because
+# was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
 # EXISTS would let the planner scan the table in the hope of an early match.
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
@@ -463,8 +464,7 @@ FAILURE_GROUPS = f"""
                WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
                    SELECT bool_or(later.id > j.id AND later.task = j.task AND later.state <> 'done')
                    FROM django_pgqueue_job AS later
-                   WHERE later.headers @> jsonb_build_object(
-                       '{EXTERNAL_ID_HEADER}', j.headers -> '{EXTERNAL_ID_HEADER}'))
+                   WHERE {build_same_header_sql(EXTERNAL_ID_HEADER, "later.headers", "j.headers")})
                ELSE j.state <> 'done' END),
            recent.all_rows = %(most)s, recent.all_rows
     FROM (

@@ -55,7 +55,6 @@ def fill_tables(job_count: int) -> None:
             """,
             {"buckets": BUCKET_COUNT},
         )
-        cursor.execute("SELECT gin_clean_pending_list('pgqueue_job_headers')")  # Autovacuum does this.
         cursor.execute(
             "ANALYZE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure, django_pgqueue_jobstats"
         )

@@ -181,7 +181,8 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
         "pgqueue_job_blocked",
         "pgqueue_job_limited",
         "pgqueue_job_expires",
-        "pgqueue_job_headers",
+        "pgqueue_job_external_id",
+        "pgqueue_job_parent_job",
         "pgqueue_job_awaits_prereqs",
         "pgqueue_job_unsuccessful",
     }
@@ -198,7 +199,8 @@ def test_all_secondary_indexes_on_job_table_are_partial() -> None:
         "pgqueue_job_blocked": "(limit_key, ((- priority)), id)",
         "pgqueue_job_limited": "(limit_key)",
         "pgqueue_job_expires": "(expires_at, id)",
-        "pgqueue_job_headers": "gin (headers jsonb_path_ops) WITH (fastupdate=off)",
+        "pgqueue_job_external_id": """("left"((headers ->> 'external_id'::text), 200) COLLATE "C")""",
+        "pgqueue_job_parent_job": """("left"((headers ->> 'parent_job'::text), 200) COLLATE "C")""",
         "pgqueue_job_awaits_prereqs": "(id)",
     }
     for name, state in (("ready", "ready"), ("scheduled", "scheduled"), ("running", "running")):

@@ -18,6 +18,7 @@ from ...constants import CELERY_MESSAGE_ARGUMENT, EXTERNAL_ID_HEADER, WAITING_ST
 from ...db.routing import get_backend_databases
 from ...jobs.callbacks import skip_callbacks_on_cancellation
 from ...models import Job
+from ...models.querysets import match_indexed_header
 from ...monitoring.status import WorkerHealth, WorkerStatus
 from . import internals
 from .conf import PREFIX, REPORT_END_TASK, get_app, get_backend
@@ -135,7 +136,7 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
         record_revocations(celery_ids, using=using)
         for start in range(0, len(celery_ids), REVOKE_BATCH_SIZE):
             batch = celery_ids[start : start + REVOKE_BATCH_SIZE]
-            matches = [Q(headers__contains={EXTERNAL_ID_HEADER: celery_id}) for celery_id in batch]
+            matches = [match_indexed_header(EXTERNAL_ID_HEADER, celery_id) for celery_id in batch]
             jobs = _get_jobs(using).filter(reduce(or_, matches))
             _cancel_unstarted_jobs(jobs.filter(Q(state__in=WAITING_STATES) | _IS_RESERVED))
             # A reserved job whose cancellation has been requested can no longer start.
