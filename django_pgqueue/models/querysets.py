@@ -83,9 +83,9 @@ class HeaderPrefix(Func):
 def match_indexed_header(header: str, value: str | int) -> Q:
     """Return a condition that finds jobs by their `external_id` or `parent_job` header, using its index.
 
-    PostgreSQL ignores the statistics of a partial index, and assumes that each value matches one job in 200. It
-    would then scan the table for a batch of values. The redundant range lowers that estimate to one in 40,000.
-    The last condition checks the value's type and the rest of its text.
+    PostgreSQL ignores the statistics of a partial index, and assumes that each value matches one job in 200. For a
+    batch of values, it would then use parallel workers and JIT compilation. The redundant range lowers the
+    estimate to one in 40,000. The last condition checks the value's type and the rest of its text.
     """
     key, prefix = HeaderPrefix(header), str(value)[:_HEADER_PREFIX_CHARS]
     return Q(Exact(key, prefix), Range(key, (prefix, prefix)), headers__contains={header: value})

@@ -36,6 +36,8 @@ def assert_uses_index(header, work):
     plan = next(plan for sql, plan in explain_all(work, using="default") if "headers" in sql)
     assert f"pgqueue_job_{header}" in plan.indexes, str(plan)
     assert f"'{header}'" in plan.conditions, str(plan)
+    scans = [node for node in plan.nodes() if node.get("Index Name") == f"pgqueue_job_{header}"]
+    assert all(node["Plan Rows"] < 10 for node in scans), str(plan)  # Overestimates lead to JIT compilation.
     assert plan.buffers < 600, str(plan)
 
 
