@@ -256,7 +256,7 @@ def load_schedules_from_settings() -> tuple[list[ScheduleDeclaration], dict[str,
 def parse_schedule_from_settings(name: str, entry: object) -> ScheduleDeclaration:
     """Return the schedule that an entry of the SCHEDULES option defines, or raise InvalidTask."""
     if not isinstance(entry, Mapping):
-        raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {entry!r:.100}.")
+        raise InvalidTask(f"The entry must be a dict with 'task' and 'schedule', not {type(entry).__name__}.")
     if unknown := [key for key in entry if key not in _SETTINGS_ENTRY_KEYS]:
         raise InvalidTask(f"Unknown key {unknown[0]!r}. The keys are {', '.join(_SETTINGS_ENTRY_KEYS)}.")
     path, schedule = entry.get("task"), entry.get("schedule")

@@ -60,6 +60,7 @@ def test_schedules_option_accepts_each_type_of_rule(set_options, schedule, expec
     ("entry", "message"),
     [
         ("@daily", "must be a dict"),
+        (("shop.tasks.add", "@daily", ["secret"]), "'task' and 'schedule', not tuple."),
         ({"schedule": HOUR}, "'task' must be an import path"),
         ({**ENTRY, "options": {}}, "Unknown key 'options'"),
         ({**ENTRY, "task": f"{__name__}.gone"}, "cannot be imported"),
