@@ -25,7 +25,7 @@ from ..formatting import format_duration, format_number
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
-from ..operations.enqueue import build_placeholder_error, find_placeholders
+from ..operations.enqueue import build_placeholder_error, find_placeholders, find_task_to_enqueue
 from ..operations.schedules import (
     LISTED_OCCURRENCES,
     format_time,
@@ -164,10 +164,7 @@ class ScheduleForm(ChangeTrackingModelForm):
                         )
                     )
                 if task is None and not is_stored_path:
-                    text = _(
-                        "%(task)s cannot be enqueued here, because this process has not discovered such a task."
-                    )
-                    raise ValueError(text % {"task": schedule.task})
+                    find_task_to_enqueue(schedule.task)  # Raises an error that suggests a similar path.
                 validate_schedule_task(schedule)
             except ValueError as error:
                 self.add_error(None, str(error))
