@@ -33,6 +33,7 @@ from tests.support.tools import claim_one, new_job
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 CORE_FOLDERS = ("tests/integration/", "tests/worker/")
+DEFAULT_MARKERS = "not slow and not browser and not nightly"  # From `addopts`.
 
 
 def pytest_xdist_auto_num_workers() -> int:
@@ -50,13 +51,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     A run that chooses its tests, such as `pytest tests/admin` or `pytest -k retry`, includes a feature's further cases.
     """
     mark_nightly_variants(items)
-    if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.getoption("keyword"):
+    if uses_tiers(config):
         mark_further_cases_slow(items)
     expression = config.getoption("markexpr")
     for marker in ("browser", "nightly", "release"):
         if expression and marker not in expression:
             config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]
+
+
+def uses_tiers(config: pytest.Config) -> bool:
+    """Return whether the run chooses its tests neither by path nor by name."""
+    return config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.getoption("keyword")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Say that the default tier leaves out fast tests, because pytest-xdist does not count deselected ones."""
+    if uses_tiers(config) and config.getoption("markexpr") == DEFAULT_MARKERS:
+        terminalreporter.write_line(
+            "The default tier omits most of the fast tests. `pytest tests` runs them all."
+        )
 
 
 def mark_further_cases_slow(items: list[pytest.Item]) -> None:

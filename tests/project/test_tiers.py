@@ -8,10 +8,13 @@ import pytest
 from testproject import MANAGE
 
 
-def collect(*arguments: str) -> set[str]:
+def run_collection(*arguments: str) -> str:
     command = [sys.executable, "-m", "pytest", "-n0", "-q", "--collect-only", *arguments]
-    output = subprocess.run(command, cwd=MANAGE.parent, capture_output=True, text=True).stdout
-    return {line for line in output.splitlines() if "::" in line}
+    return subprocess.run(command, cwd=MANAGE.parent, capture_output=True, text=True).stdout
+
+
+def collect(*arguments: str) -> set[str]:
+    return {line for line in run_collection(*arguments).splitlines() if "::" in line}
 
 
 @pytest.mark.slow
@@ -19,3 +22,10 @@ def test_keyword_searches_more_than_the_default_tier() -> None:
     path = "tests/test_stored_text.py"
     default_tier = collect("-o", f"testpaths={path}")
     assert default_tier < collect("-o", f"testpaths={path}", "-k", "stored") == collect(path)
+
+
+@pytest.mark.slow
+def test_only_the_default_tier_says_that_it_omits_fast_tests() -> None:
+    path = "tests/test_stored_text.py"
+    assert "`pytest tests` runs them all" in run_collection("-o", f"testpaths={path}")
+    assert "`pytest tests` runs them all" not in run_collection(path)
