@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
-from .comparison import measure_celery, measure_comparison, measure_pick_up
+from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
 from .memory import measure_memory
 from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
@@ -19,7 +19,8 @@ from .workloads import measure_mixed_jobs, measure_workloads
 BENCHMARKS = {
     "workloads": measure_workloads,
     "mixed": measure_mixed_jobs,
-    "comparison": measure_comparison,
+    "comparison": measure_comparison,  # This chooses the tuned options for the next two.
+    "five-queries": measure_five_queries,
     "pick-up": measure_pick_up,
     "celery": measure_celery,
     "overhead": measure_overhead,

@@ -1,7 +1,8 @@
-"""Compare the libraries' throughput for a job that uses the ORM, and their pick-up latency."""
+"""Compare the libraries' throughput for jobs that use the ORM, and their pick-up latency."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -11,6 +12,7 @@ from typing import NamedTuple
 from .bench import BenchmarkRun
 from .libraries import LIBRARIES, Tuning
 from .project import Project
+from .results import Results
 from .server import run_redis
 from .throughput import wait_for
 
@@ -36,27 +38,85 @@ CELERY_CASES = {
 }
 CELERY_BACKLOG = 4_000
 PGQUEUER_DEFAULTS_BACKLOG = 6_000
+# A slower job needs a smaller backlog.
+RELATIVE_COSTS = {"insert_note": 1, "edit_note": 3}
 
 
 def measure_comparison(bench: BenchmarkRun) -> None:
-    """Measure each library with default options, tuned, and tuned for remote servers."""
+    """Measure the ORM job with each library's defaults and candidates, and with remote servers."""
     measurements = {}
     for name, library in LIBRARIES.items():
-        measure = partial(bench.measure_throughput, name, jobs=library.backlog)
-        measurements[f"orm/{name}/defaults"] = partial(measure, DEFAULTS)
-        measurements[f"orm/{name}/tuned"] = partial(measure, library.tuned, is_tuned=True)
-        bench.results.facts[f"{name} tuning"] = library.tuned.describe()
+        for tuning in (DEFAULTS, *library.candidates):
+            measurements[get_case_name("orm", name, tuning)] = partial(
+                measure_job, bench, name, tuning, "insert_note"
+            )
         if library.remote:
             measurements[f"orm/{name}/remote"] = partial(
-                measure, library.remote, is_tuned=True, is_remote=True
+                bench.measure_throughput,
+                name,
+                library.remote,
+                jobs=library.backlog,
+                is_tuned=True,
+                is_remote=True,
             )
             bench.results.facts[f"{name} remote tuning"] = library.remote.describe()
-    # By default, PgQueuer claims the whole backlog. Stopping it early would time claims whose jobs never count.
-    measurements["orm/pgqueuer/defaults"] = partial(
-        bench.measure_throughput, "pgqueuer", DEFAULTS, jobs=PGQUEUER_DEFAULTS_BACKLOG, must_drain=True
-    )
     with run_redis() as bench.results.facts["Redis"]:
         bench.sample_rounds(measurements)
+    record_fastest(bench.results, "orm", fact="tuning")
+
+
+def measure_five_queries(bench: BenchmarkRun) -> None:
+    """Measure the job with five queries, with each library's defaults and its fastest candidate for the ORM job."""
+    measurements = {
+        get_case_name("five-queries", name, tuning): partial(measure_job, bench, name, tuning, "edit_note")
+        for name, library in LIBRARIES.items()
+        for tuning in (DEFAULTS, find_fastest(bench.results, "orm", name, library.candidates))
+    }
+    with run_redis():
+        bench.sample_rounds(measurements)
+    record_fastest(bench.results, "five-queries", fact="five-query tuning")
+
+
+def measure_job(bench: BenchmarkRun, library: str, tuning: Tuning, task_name: str) -> float:
+    """Return the jobs per second of one configuration, with local servers."""
+    # By default, PgQueuer claims the whole backlog. Stopping it early would time claims whose jobs never count.
+    must_drain = library == "pgqueuer" and tuning == DEFAULTS
+    backlog = PGQUEUER_DEFAULTS_BACKLOG if must_drain else LIBRARIES[library].backlog
+    return bench.measure_throughput(
+        library,
+        tuning,
+        task_name,
+        jobs=backlog // RELATIVE_COSTS[task_name],
+        must_drain=must_drain,
+        is_tuned=tuning != DEFAULTS,
+    )
+
+
+def get_case_name(job: str, library: str, tuning: Tuning) -> str:
+    """Return the name of a configuration's samples."""
+    return f"{job}/{library}/{'defaults' if tuning == DEFAULTS else tuning.describe()}"
+
+
+def find_fastest(results: Results, job: str, library: str, tunings: Sequence[Tuning]) -> Tuning:
+    """Return the configuration with the highest median, or the first if the run has measured none."""
+    return max(
+        tunings, key=lambda tuning: median(results.samples.get(get_case_name(job, library, tuning), [0]))
+    )
+
+
+def choose_tuning(results: Results, job: str, library: str) -> Tuning:
+    """Return the configuration that counts as tuned, which is the defaults if they beat every candidate."""
+    return find_fastest(results, job, library, (*LIBRARIES[library].candidates, DEFAULTS))
+
+
+def record_fastest(results: Results, job: str, *, fact: str) -> None:
+    """Copy the samples of each library's fastest configuration to "tuned", and describe it in the facts."""
+    for library in LIBRARIES:
+        tuning = choose_tuning(results, job, library)
+        source, target = get_case_name(job, library, tuning), f"{job}/{library}/tuned"
+        if source in results.samples:  # Otherwise, all of the library's cases have failed.
+            results.samples[target], results.units[target] = results.samples[source], results.units[source]
+            results.facts[f"{library} {fact}"] = tuning.describe()
 
 
 def measure_celery(bench: BenchmarkRun) -> None:
@@ -89,7 +149,7 @@ def measure_pick_up(bench: BenchmarkRun) -> None:
 
     configurations = {
         "defaults": dict.fromkeys(LIBRARIES, DEFAULTS),
-        "tuned": {name: library.tuned for name, library in LIBRARIES.items()},
+        "tuned": {name: choose_tuning(bench.results, "orm", name) for name in LIBRARIES},
     }
     with run_redis():
         bench.run_rounds(

@@ -31,6 +31,16 @@ def insert_note(text):
     Note.objects.create(text=text)
 
 
+def edit_note(text):
+    """Run five queries with the ORM: an insert, three reads by primary key and an update."""
+    report_active_worker()
+    pk = Note.objects.create(text=text).pk
+    note = Note.objects.get(pk=pk)
+    Note.objects.filter(pk=pk - 1).exists()
+    list(Note.objects.order_by("-pk")[:10])
+    note.save(update_fields=["text"])
+
+
 def wait(milliseconds):
     """Record the job's length and its start, and sleep."""
     record_time(milliseconds)

@@ -23,7 +23,8 @@ class Library:
         title: The name in published tables.
         adapter: The module in `benchmarks.adapters`.
         worker: The arguments to `python` that start a worker with default options.
-        tuned: The configuration that ran the most ORM jobs on two cores, with a local database.
+        candidates: The configurations that compete with the defaults to be published as tuned. They suit two cores
+            and a local database.
         backlog: A number of ORM jobs that usually outlasts a sample.
         remote: The configuration with eight slots for a remote database, if the library is measured with one.
         requirement: The package to install in a separate virtual environment.
@@ -34,7 +35,7 @@ class Library:
     title: str
     adapter: str
     worker: str
-    tuned: Tuning
+    candidates: tuple[Tuning, ...]
     backlog: int
     remote: Tuning | None = None
     requirement: str = ""
@@ -49,7 +50,11 @@ LIBRARIES = {
         apps=("django_pgqueue",),
         backend="django_pgqueue.backend.PgQueueBackend",
         worker="-m django runworker",
-        tuned=Tuning(4, "--concurrency 1"),
+        candidates=(
+            Tuning(1, "--concurrency 2"),
+            Tuning(1, "--concurrency 8"),
+            Tuning(2, "--pool threads --concurrency 4"),
+        ),
         remote=Tuning(2, "--concurrency 4"),
         backlog=16_000,
     ),
@@ -58,7 +63,11 @@ LIBRARIES = {
         adapter="celery",
         requirement="celery[redis]",
         worker="-m celery --app benchmarks.adapters.celery worker",
-        tuned=Tuning(4, "--pool solo --prefetch-multiplier 64"),
+        candidates=(
+            Tuning(4, "--pool solo --prefetch-multiplier 64"),
+            Tuning(2, "--pool solo --prefetch-multiplier 64"),
+            Tuning(1, "--concurrency 4 --prefetch-multiplier 64"),
+        ),
         remote=Tuning(8, "--pool solo --prefetch-multiplier 64"),
         backlog=8_000,
     ),
@@ -69,7 +78,11 @@ LIBRARIES = {
         backend="django_pgqueue.backend.PgQueueBackend",
         worker="-m django runworker",
         # Like Celery's solo pool, the thread pool runs jobs in the worker's own process.
-        tuned=Tuning(2, "--pool threads --concurrency 4"),
+        candidates=(
+            Tuning(2, "--pool threads --concurrency 4"),
+            Tuning(1, "--concurrency 4"),
+            Tuning(1, "--concurrency 8"),
+        ),
         remote=Tuning(2, "--pool threads --concurrency 4"),
         backlog=4_000,
     ),
@@ -80,7 +93,7 @@ LIBRARIES = {
         apps=("django_ox",),
         backend="django_ox.backend.OxBackend",
         worker="-m django ox_worker",
-        tuned=Tuning(4, "--interval 0.1 --verbosity 0"),
+        candidates=tuple(Tuning(count, "--interval 0.1 --verbosity 0") for count in (4, 2, 8)),
         backlog=3_000,
     ),
     "django-tasks-db": Library(
@@ -90,7 +103,9 @@ LIBRARIES = {
         apps=("django_tasks_db",),
         backend="django_tasks_db.DatabaseBackend",
         worker="-m django db_worker",
-        tuned=Tuning(4, "--interval 0.1 --verbosity 0 --no-startup-delay"),
+        candidates=tuple(
+            Tuning(count, "--interval 0.1 --verbosity 0 --no-startup-delay") for count in (4, 2, 8)
+        ),
         backlog=3_000,
     ),
     "pgqueuer": Library(
@@ -99,7 +114,11 @@ LIBRARIES = {
         requirement="pgqueuer[asyncpg]",
         worker="-m benchmarks.adapters.pgqueuer",
         # Without a limit on concurrent tasks, the first worker would claim the whole backlog.
-        tuned=Tuning(1, "--threads 8 --batch-size 50 --max-concurrent-tasks 100"),
+        candidates=(
+            Tuning(1, "--threads 8 --batch-size 50 --max-concurrent-tasks 100"),
+            Tuning(2, "--threads 4 --batch-size 50 --max-concurrent-tasks 100"),
+            Tuning(2, "--threads 2 --batch-size 50 --max-concurrent-tasks 100"),
+        ),
         remote=Tuning(2, "--threads 4 --batch-size 50 --max-concurrent-tasks 100"),
         backlog=12_000,
     ),
@@ -109,7 +128,7 @@ LIBRARIES = {
         requirement="procrastinate[django]",
         apps=("procrastinate.contrib.django",),
         worker="-m django procrastinate worker",
-        tuned=Tuning(4, "--concurrency 1"),
+        candidates=(Tuning(4, "--concurrency 1"), Tuning(2, "--concurrency 1"), Tuning(2, "--concurrency 4")),
         backlog=3_000,
     ),
 }

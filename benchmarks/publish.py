@@ -103,6 +103,23 @@ def render_summary(results: Results) -> str:
     return f"{render_table(header, rows)}\n\n{machine.format_map(results.facts)}"
 
 
+def render_five_queries(results: Results) -> str:
+    if "five-queries/pgqueue/tuned" not in results.samples:
+        return ""
+    rows = [
+        (
+            library.title,
+            *(format_range(results.samples[f"five-queries/{name}/{label}"]) for label in LABELS),
+            results.facts[f"{name} five-query tuning"],
+        )
+        for name, library in LIBRARIES.items()
+    ]
+    table = render_table(("Queue", "Jobs/s, defaults", "Jobs/s, tuned", "Tuned workers"), rows)
+    return (
+        f"A job with five queries (an insert, three reads and an update) is closer to real work:\n\n{table}"
+    )
+
+
 def render_workloads(results: Results) -> str:
     rows = []
     for workload, cases in WORKLOAD_CASES.items():
@@ -205,6 +222,7 @@ def render_server(results: Results) -> str:
 SECTIONS = {
     "rounds": render_rounds,
     "summary": render_summary,
+    "five-queries": render_five_queries,
     "workloads": render_workloads,
     "remote": render_remote,
     "celery": render_celery,

@@ -14,5 +14,10 @@ def insert_note(text):
 
 
 @task
+def edit_note(text):
+    jobs.edit_note(text)
+
+
+@task
 def record_start(enqueued_at):
     jobs.record_time(enqueued_at)

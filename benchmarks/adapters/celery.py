@@ -40,6 +40,11 @@ def insert_note_and_ack_late(text):
     jobs.insert_note(text)
 
 
+@app.task(name="edit_note")
+def edit_note(text):
+    jobs.edit_note(text)
+
+
 @app.task(name="record_start")
 def record_start(enqueued_at):
     jobs.record_time(enqueued_at)

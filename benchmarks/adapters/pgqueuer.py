@@ -49,7 +49,7 @@ async def run_worker(threads, **options):
         async def run(job):
             await asyncio.get_running_loop().run_in_executor(executor, function, job.payload.decode())
 
-    for function in (jobs.insert_note, jobs.wait, jobs.run_queries, jobs.compute):
+    for function in (jobs.insert_note, jobs.edit_note, jobs.wait, jobs.run_queries, jobs.compute):
         register_on_threads(function)
 
     @queue.entrypoint("wait_async")

@@ -10,6 +10,11 @@ def insert_note(argument):
     jobs.insert_note(argument)
 
 
+@app.task(name="edit_note")
+def edit_note(argument):
+    jobs.edit_note(argument)
+
+
 @app.task(name="record_start")
 def record_start(argument):
     jobs.record_time(argument)
