@@ -8,7 +8,7 @@ from datetime import timedelta
 from email import message_from_bytes, policy
 from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, Mock, call, patch
 
 import django
 import pytest
@@ -16,7 +16,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext, isolate_apps
 from django.utils import timezone
 
-from django_pgqueue import DoNotRetry, JobResult, operations, task
+from django_pgqueue import DoNotRetry, JobResult, JobTimeout, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -231,3 +231,12 @@ def test_only_own_backlog_lowers_priority_of_tenant(open_recipe) -> None:
     shop.import_orders.enqueue_many([(1, "orders.csv")] * 7)
     results = [shop.enqueue_import(tenant_id, "orders.csv") for tenant_id in (1, 2)]
     assert [Job.objects.get(pk=result.id).priority for result in results] == [-3, 0]
+
+
+@pytest.mark.compat
+def test_migrated_task_marks_its_record_after_a_timeout(open_recipe) -> None:
+    model = Mock()
+    model.objects.get().run.side_effect = JobTimeout
+    open_recipe("docs/recipes/migrating-from-other-queues.md", Export=model).run_export.enqueue(7)
+    assert len(run_jobs(until_idle=True)) == 2
+    assert model.objects.filter.mock_calls == [call(pk=7), call().update(status="failed")]
