@@ -202,6 +202,8 @@ def test_start_reports_whether_any_celery_task_is_revoked():
         ({"lease_until": "2999-01-01T00:00Z"}, {"fencing": FencingMode.STRICT}, "done"),
         ({}, {"fencing": FencingMode.STRICT}, "running"),
         ({"generation": 2}, {}, "running"),
+        ({"last_attempted_at": "2999-01-01T00:00Z"}, {}, "running"),
+        ({"state": "ready", "lease_until": None}, {}, "ready"),
         ({}, {"has_dependents": True}, "running"),
         ({}, {"limit_key": "key"}, "running"),
     ],
