@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import chain, islice, zip_longest
@@ -328,12 +328,16 @@ class ScheduleSyncChecker:
     _checked_names: set[str] | None = None
 
     def run_once(self) -> int:
-        """Warn about schedules defined in code that are missing or outdated in the database.
+        """Log the new warnings, and return their number."""
+        warnings = list(self.check_new_schedules())
+        for warning in warnings:
+            logger.warning("%s", warning, extra=log_extra("schedule_out_of_sync"))
+        return len(warnings)
 
-        Schedules that were checked before are skipped. Return the number of warnings.
-        """
+    def check_new_schedules(self) -> Iterator[str]:
+        """Yield a warning for each missing or outdated schedule that has not been checked before."""
         if not are_schedules_enabled():
-            return 0
+            return
         if self._checked_names is None:
             new = get_declared_schedules()
         else:
@@ -356,25 +360,18 @@ class ScheduleSyncChecker:
         ]
         for declaration in unsaved:
             problem = (
-                "Schedule %s differs between the code and the database. The database version will be used."
+                "differs between the code and the database. The database version will be used."
                 if saved.get(declaration.name)
-                else "Schedule %s has not been saved to the database, so it will not run."
+                else "has not been saved to the database, so it will not run."
             )
             module = declaration.task.rpartition(".")[0]
             is_found_by_migrate = module in get_discovered_module_names() or any(
                 name == declaration.name for _alias, name, _entry in iter_schedule_settings()
             )
-            message = f"{problem} Run `%s` with the current code.%s"
-            logger.warning(
-                message,
-                declaration.name,
-                format_command("migrate", self.using),
-                ""
-                if is_found_by_migrate
-                else f" If that does not help, add {module!r} to TASK_MODULES first.",
-                extra=log_extra("schedule_out_of_sync"),
-            )
-        return len(unsaved)
+            advice = f"Run `{format_command('migrate', self.using)}` with the current code."
+            if not is_found_by_migrate:
+                advice += f" If that does not help, add {module!r} to TASK_MODULES first."
+            yield f"Schedule {declaration.name} {problem} {advice}"
 
 
 # Add runs to schedules that the caller has locked. Because of a unique key, the job may belong to another run. It

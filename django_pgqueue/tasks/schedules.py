@@ -416,11 +416,11 @@ class ScheduleRule:
 
     @property
     def description(self) -> str:
-        """A readable description of the rule, such as "at 03:00 every day, Europe/Berlin time"."""
+        """A readable description of the rule, such as "at 03:00 every day (Europe/Berlin)"."""
         if self.interval is not None:
             return self.text
         explanation = CronSim(self.text, _START).explain()
-        return f"{explanation[0].lower()}{explanation[1:]}, {self.zone} time"
+        return f"{explanation[0].lower()}{explanation[1:]} ({self.zone})"
 
     def after(self, moment: datetime) -> datetime:
         """Return the schedule's next run time after `moment`, in UTC.

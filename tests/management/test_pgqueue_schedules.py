@@ -58,7 +58,7 @@ def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
     assert (broken, nightly, description) == (
         "broken: enabled",
         "nightly: enabled",
-        "at 03:00 every day, Europe/Berlin time",
+        "at 03:00 every day (Europe/Berlin)",
     )
     assert "the minute must be 0 to 59" in problem
     assert last == "last run: 2026-07-01 03:00:00+02:00"
@@ -89,6 +89,18 @@ def test_schedule_can_be_selected_by_last_part_of_its_name() -> None:
         run_command("run", "clean_up")
     create_schedule("clean_up")
     assert run_command("list", "clean_up").startswith("clean_up: enabled")
+
+
+def test_list_warns_about_a_declared_schedule_until_it_is_saved(declared_schedule: None, capsys) -> None:
+    create_schedule()
+    run_command("list")
+    warning = (
+        "Schedule weekly has not been saved to the database, so it will not run. Run `manage.py migrate`"
+    )
+    assert warning in capsys.readouterr().err
+    run_command("sync")
+    run_command("list")
+    assert capsys.readouterr().err == ""
 
 
 def test_sync_saves_declared_schedules(declared_schedule: None) -> None:

@@ -44,7 +44,7 @@ def get_status(name: str = "nightly") -> ScheduleStatus:
 def test_schedule_status_has_description_and_next_occurrences() -> None:
     create_schedule(time_zone="Europe/Berlin")
     status = get_status()
-    assert status.description == "at 03:00 every day, Europe/Berlin time"
+    assert status.description == "at 03:00 every day (Europe/Berlin)"
     assert len(status.occurrences) == 5
     assert {occurrence.astimezone(status.zone).hour for occurrence in status.occurrences} == {3}
     assert status.at < status.occurrences[0] <= status.at + timedelta(hours=25)

@@ -15,8 +15,8 @@ from django_pgqueue.models import Schedule
         ("every day", "every day"),
         ("every 90 minutes", "every 90 minutes"),
         ("every 120 seconds", "every 2 minutes"),
-        ("0 3 * * *", "at 03:00 every day, UTC time"),
-        ("5 * * * *", "at minute 5 of every hour, UTC time"),
+        ("0 3 * * *", "at 03:00 every day (UTC)"),
+        ("5 * * * *", "at minute 5 of every hour (UTC)"),
     ],
 )
 def test_rule_is_described_in_english(rule: str, description: str, db: None) -> None:

@@ -195,7 +195,7 @@ def test_interval_schedule_does_not_drift() -> None:
 def test_time_zone_defaults_to_project_setting(settings: Any, use_tz: bool, zone: str, hours: str) -> None:
     settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
     rule = parse_schedule("0 3 * * *")
-    assert rule.description == f"at 03:00 every day, {zone} time"
+    assert rule.description == f"at 03:00 every day ({zone})"
     start = parse_time(f"2026-01-10T{hours}") - HOUR
     due = [occurrence for occurrence in islice(rule.occurrences(start), 3) if occurrence <= start + 2 * DAY]
     assert due == [parse_time(f"2026-01-10T{hours}"), parse_time(f"2026-01-11T{hours}")]
@@ -293,8 +293,8 @@ def test_naive_datetime_raises() -> None:
 @pytest.mark.parametrize(
     ("rule", "description"),
     [
-        ("0 3 * * *", "at 03:00 every day, Europe/Berlin time"),
-        (" 0  9 * * mon-fri ", "at 09:00 on Monday through Friday, Europe/Berlin time"),
+        ("0 3 * * *", "at 03:00 every day (Europe/Berlin)"),
+        (" 0  9 * * mon-fri ", "at 09:00 on Monday through Friday (Europe/Berlin)"),
         ("every 15 minutes", "every 15 minutes"),
         ("Every 90 Seconds", "every 90 seconds"),
         ("every 120 seconds", "every 2 minutes"),

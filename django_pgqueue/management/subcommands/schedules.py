@@ -15,6 +15,8 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Schedule
 from ...operations.schedules import ScheduleStatus, convert_scheduled_time_to_utc
+from ...policies.schedules import ScheduleSyncChecker
+from ...tasks.registry import discover_tasks
 from ..base import (
     ActionSubparsers,
     BasePgQueueCommand,
@@ -76,6 +78,9 @@ class Command(BasePgQueueCommand):
         using = get_database_alias(options["database"])
         with database_errors_as_command_error():
             if options["action"] == "list":
+                discover_tasks()
+                for warning in ScheduleSyncChecker(using=using).check_new_schedules():
+                    self.stderr.write(escape_unprintable(warning), self.style.WARNING)
                 self._print_schedules(_get_schedule_statuses(options["names"], using))
                 return
             enable_autocommit(using)
