@@ -77,3 +77,8 @@ def clamp_datetime_for_display(moment: datetime) -> datetime:
     except OverflowError:
         return moment + timedelta(days=1 if moment.year == 1 else -1)
     return moment
+
+
+def get_first_line(message: str) -> str:
+    """Return an error message's first line for a summary. Further lines have details, or advice about one job."""
+    return message.strip().partition("\n")[0]

@@ -297,8 +297,9 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
             "Reserved by {worker}, which has not started it yet. The lease expires at {until} unless it is renewed."
         )
     else:
-        template = _("Running on {worker}, whose lease expires at {until} unless it is renewed.")
-    yield _build_history_message(template, worker=worker, until=job.lease_until)
+        template = _("Running for {time} on {worker}, whose lease expires at {until} unless it is renewed.")
+    run_time = format_duration(job.clock - (job.last_attempted_at or job.clock))
+    yield _build_history_message(template, time=run_time, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
         template = _("{who} requested cancellation at {at}.")
         yield _build_history_message(template, who=_get_cancelling_actor(records), at=job.cancel_requested_at)
@@ -435,10 +436,15 @@ def explain_repeated_claims(
     """Return sentences that explain why a job was claimed more than once, if it was.
 
     They say how each earlier attempt ended, and mention updates that were rejected because a worker had lost
-    its lease.
+    its lease. Failures and postponements alone need no explanation, because the timeline lists them.
     """
-    claims = records.job.generation
-    earlier_attempts = [attempt for attempt in attempts if attempt.generation < claims]
+    claims, postponed = records.job.generation, AttemptStatus.UNKNOWN_TASK
+    # The timeline's count of postponements includes the latest claim, so this one must too.
+    earlier_attempts = [each for each in attempts if each.generation < claims or each.outcome == postponed]
+    if all(
+        each.outcome in (AttemptStatus.FAILED, postponed) and not each.rejections for each in earlier_attempts
+    ):
+        earlier_attempts = []
     listed_attempts = (
         earlier_attempts if len(earlier_attempts) <= MAX_LISTED_REASONS else earlier_attempts[-1:]
     )

@@ -442,7 +442,7 @@ def _get_longest_job_delay(queue: QueueOverview) -> timedelta:
 
 
 def find_frequent_failure_problems(
-    groups: Sequence[FailureGroup], thresholds: Thresholds
+    groups: Sequence[FailureGroup], thresholds: Thresholds, *, using: str
 ) -> Iterator[Problem]:
     """Yield a warning for each task that has often failed with the same cause.
 
@@ -451,13 +451,15 @@ def find_frequent_failure_problems(
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
+            task_option = f" --task {quote(group.task)}" if group.task else ""
+            command = format_command(f"pgqueue jobs retry --state failed{task_option}", using)
             yield Problem(
                 severity=Severity.WARNING,
                 kind=FAILURES,
                 subject=group.task,
                 text=text
                 % {"task": group.task or _("Unknown task"), "count": group.count_label, "what": group.cause},
-                hint=_("fix the cause, then retry the failed jobs"),
+                hint=_("fix the cause, then retry the failed jobs: %(command)s") % {"command": command},
             )
 
 

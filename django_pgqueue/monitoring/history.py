@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -210,10 +210,10 @@ def format_history_message_value(part: JobHistoryMessageValue) -> str:
     return format_timestamp(part) if isinstance(part, datetime) else str(part)
 
 
-def format_timestamp(at: datetime) -> str:
-    """Format a datetime in the current time zone, including the zone's abbreviation."""
+def format_timestamp(at: datetime, zone: tzinfo | None = None) -> str:
+    """Format a datetime in `zone` or the current time zone, including the zone's abbreviation."""
     at = clamp_datetime_for_display(at)
-    return f"{timezone.localtime(at) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
+    return f"{timezone.localtime(at, zone) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 class LastArrayItem(Func):
@@ -516,21 +516,19 @@ def _get_recorded_outcome(records: JobHistoryRecords, generation: int) -> _Outco
 def _infer_unrecorded_outcome(records: JobHistoryRecords, generation: int) -> _Outcome:
     """Infer the outcome from a later retry or from the job's final state."""
     job = records.job
-    events = get_events_for_claim(records, generation)
-    for event in events:
+    can_view_outcomes = records.can_view_failures and records.can_view_events
+    unknown = AttemptStatus.UNKNOWN if can_view_outcomes else AttemptStatus.HIDDEN
+    for event in get_events_for_claim(records, generation):
+        if event.kind == EventKind.CANCEL_REQUESTED and event.previous_state in WAITING_STATES:
+            return unknown, None  # The attempt had already ended.
         if event.kind == EventKind.RETRIED:
             state = event.previous_state
             return (AttemptStatus(state) if state in FINISHED_STATES else AttemptStatus.UNKNOWN), None
     if not records.can_view_events and job.state == State.CANCELLED:
         return AttemptStatus.HIDDEN, None  # The attempt may have ended before the cancellation.
-    cancelled_while_waiting = any(
-        event.kind == EventKind.CANCEL_REQUESTED and event.previous_state in WAITING_STATES
-        for event in events
-    )
-    if generation == job.generation and job.state in FINISHED_STATES and not cancelled_while_waiting:
+    if generation == job.generation and job.state in FINISHED_STATES:
         return AttemptStatus(job.state), job.finished_at
-    can_view_outcomes = records.can_view_failures and records.can_view_events
-    return AttemptStatus.UNKNOWN if can_view_outcomes else AttemptStatus.HIDDEN, None
+    return unknown, None
 
 
 class _Rank(IntEnum):
@@ -570,6 +568,8 @@ def build_history_entries(
         if attempt.postponed_since is not None:
             last_postponed[attempt.postponed_since] = generation
             continue
+        if attempt.outcome == AttemptStatus.UNKNOWN_TASK and attempt.claimed_at is None:
+            continue  # The postponement's own entry has the generation, the worker and a time.
         sort_time = max(sort_time, attempt.claimed_at or last_record_at.get(generation - 1, sort_time))
         entries.append((sort_time, _Rank.CLAIM, generation, _build_claim_entry(attempt)))
     for failure in records.failures:
@@ -622,6 +622,7 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
         expiry = _("Lease expiry: %(at)s.") % {"at": format_timestamp(failure.lease_expired_at)}
         message = f"{message} {expiry}".lstrip()
     text = ": ".join(filter(None, (failure.exception_class, message)))
+    traceback = failure.traceback_end[-MAX_HISTORY_TRACEBACK_CHARS:]
     return HistoryEntry(
         at=failure.created_at,
         category="failed",
@@ -629,9 +630,14 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
         % {"generation": failure.generation, "kind": label},
         detail="\n".join(filter(None, (text, describe_error_location(failure.traceback_end)))),
         worker=failure.worker,
-        traceback=failure.traceback_end[-MAX_HISTORY_TRACEBACK_CHARS:],
+        traceback="" if is_traceback_redundant(traceback, text) else traceback,
         log=failure.log,
     )
+
+
+def is_traceback_redundant(traceback: str, heading: str) -> bool:
+    """Return whether a traceback only repeats the exception's class and message, as one without frames does."""
+    return heading.rstrip().endswith(traceback.strip())
 
 
 def describe_error_location(traceback: str) -> str:

@@ -136,7 +136,7 @@ def overview(
         health.find_overdue_schedule_problems(schedules, worker_statuses, thresholds, using=using),
         health.find_hung_job_problems(hung_jobs, stalled_limits, using=using),
         health.warn_about_unchecked_queues(len(queues) if more_queues else 0),
-        health.find_frequent_failure_problems(failures, thresholds),
+        health.find_frequent_failure_problems(failures, thresholds, using=using),
         health.find_worker_problems(worker_statuses, at, has_orphaned_jobs=has_orphaned_jobs),
         health.find_schedule_problems(schedules, thresholds),
         health.find_old_snapshot_problems(snapshot, at, thresholds),

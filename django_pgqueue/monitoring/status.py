@@ -24,7 +24,7 @@ from ..constants import (
 from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
-from ..formatting import format_number
+from ..formatting import format_number, get_first_line
 from ..models import Worker
 from ..models.querysets import build_same_header_sql
 from ..policies.limits import EFFECTIVE_LIMITS
@@ -441,6 +441,11 @@ class FailureGroup:
     def count_label(self) -> str:
         """The formatted `count`, followed by "+" if it is a lower bound."""
         return str(CappedCount(self.count, self.is_partial))
+
+    @property
+    def first_line(self) -> str:
+        """The first line of `message`."""
+        return get_first_line(self.message)
 
     @property
     def cause(self) -> str:

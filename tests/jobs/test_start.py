@@ -339,5 +339,5 @@ def test_reservation_is_not_explained_as_a_run():
     assert history.startswith("Claimed twice")
     start(lease)
     status, history = get_history_summary(lease.job_id)[:2]
-    assert status.startswith("Running on A")
+    assert status.startswith("Running for N s on A")
     assert history.startswith("Ran twice")

@@ -106,9 +106,10 @@ def test_status_report_fits_terminal_width(
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
 
-def test_error_with_several_lines_is_shown_as_one(incident: None) -> None:
+def test_error_with_several_lines_is_summarized_by_the_first(incident: None) -> None:
     Failure.objects.update(message="Full.\nTry again.")
-    assert "Full. Try again." in run_status().partition("FAILURES")[2]
+    failures = run_status().partition("FAILURES")[2]
+    assert "smtplib.Gone: Full.\n" in failures and "Try again" not in failures
 
 
 @pytest.mark.essential

@@ -79,7 +79,9 @@ def test_explanation_reports_unknown_task() -> None:
 def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
     job_id = new_job()
     claim_one("box-1")
-    assert get_history_summary(job_id) == ["Running on box-1, whose lease expires at T unless it is renewed."]
+    assert get_history_summary(job_id) == [
+        "Running for N s on box-1, whose lease expires at T unless it is renewed."
+    ]
     operations.cancel(job_id, by="anna")
     assert get_history_summary(job_id)[1] == "anna requested cancellation at T."
     expire(job_id)

@@ -42,34 +42,37 @@ def test_explanation_gives_lease_expiry_as_reason_for_second_claim() -> None:
 
 def test_explanation_distinguishes_automatic_and_manual_retries() -> None:
     job_id = new_job()
-    consumer.fail(claim_one(), ValueError("no"), delay=NO_DELAY)
+    consumer.fail(expire_and_reclaim(claim_one()), ValueError("no"), delay=NO_DELAY)
     consumer.fail(claim_one(), KeyError("no"))
     operations.retry(job_id, by="anna")
     claim_one()
     assert get_history_summary(job_id)[1] == (
-        "Claimed 3 times: generation 1 failed at T (ValueError); generation 2 failed at T (KeyError);"
+        "Claimed 4 times: the lease of generation 1 expired at T;"
+        " generation 2 failed at T (ValueError); generation 3 failed at T (KeyError);"
         " anna retried it at T."
     )
     Event.objects.all().delete()
-    Job.objects.update(attempts=3)  # As if no manual retry had reset the counter.
+    Job.objects.update(attempts=4)  # As if no manual retry had reset the counter.
     assert get_history_summary(job_id)[1] == (
-        "Claimed 3 times: generation 1 failed at T (ValueError) and was retried automatically;"
-        " generation 2 failed at T (KeyError) and was retried automatically."
+        "Claimed 4 times: the lease of generation 1 expired at T;"
+        " generation 2 failed at T (ValueError) and was retried automatically;"
+        " generation 3 failed at T (KeyError) and was retried automatically."
     )
 
 
 @pytest.mark.parametrize(
     ("event", "reason"),
     [
-        (EventKind.RELEASED, "generation 1 was released at T (why)"),
-        (EventKind.SNOOZED, "generation 1 snoozed at T (why)"),
-        (EventKind.CONFLICT, "generation 1 was rolled back in a conflict at T"),
-        (EventKind.UNKNOWN_TASK, "generation 1 was postponed, because its worker had no matching task"),
+        (EventKind.RELEASED, "generation 2 was released at T (why)"),
+        (EventKind.SNOOZED, "generation 2 snoozed at T (why)"),
+        (EventKind.CONFLICT, "generation 2 was rolled back in a conflict at T"),
+        (EventKind.UNKNOWN_TASK, "generation 2 was postponed, because its worker had no matching task"),
     ],
 )
 def test_explanation_of_released_job_gives_reason(event: EventKind, reason: str) -> None:
     job_id = new_job()
-    save_outcome_batch([AttemptOutcome.postponed(claim_one(), timedelta(hours=1), "why", event)])
+    lease = expire_and_reclaim(claim_one())
+    save_outcome_batch([AttemptOutcome.postponed(lease, timedelta(hours=1), "why", event)])
     operations.run_now(job_id, by="ben")
     claim_one()
     assert reason in get_history_summary(job_id)[1]

@@ -307,8 +307,7 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
 
 def _describe_failure(group: FailureGroup) -> str:
     name = group.cause.removeprefix("builtins.")
-    message = group.message.replace("\n", " ")
-    return escape_unprintable(f"{name}: {message}" if message else name)
+    return escape_unprintable(f"{name}: {group.first_line}" if group.first_line else name)
 
 
 def _build_reclaimed_jobs_section(reruns: list[ReclaimedJob], now: datetime) -> StatusReportSection:
