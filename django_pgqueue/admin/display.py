@@ -7,9 +7,10 @@ attributes that the rows have besides their fields.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
 from django.utils.html import conditional_escape, format_html, format_html_join
 from django.utils.http import urlencode
+from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -93,6 +95,34 @@ def render_link(url: str, text: object, *, css_class: str = "") -> str:
 def truncate(text: str, limit: int) -> str:
     """Truncate `text` to `limit` characters, adding an ellipsis if it was longer."""
     return text if len(text) <= limit else f"{text[:limit]}…"
+
+
+def break_at_dots(text: object) -> str:
+    """Escape `text`, and let the browser wrap the dotted paths in it after a dot."""
+    parts = re.split(r"(?<=\w\.)(?!py\b)(?=[^\W\d])", str(text))  # Keep "1.5" and "manage.py" whole.
+    return format_html_join(mark_safe("<wbr>"), "{}", ((part,) for part in parts))
+
+
+def render_name(name: str) -> str:
+    """Render a dotted name with a tooltip, because CSS shortens a component that does not fit on one line."""
+    return format_html('<span class="pgqueue-name" title="{}">{}</span>', name, break_at_dots(name))
+
+
+def add_mobile_labels(*columns: Any) -> list[Callable[[Any], str]]:
+    """Wrap list columns so that CSS can show each heading next to its value on narrow screens."""
+
+    def add_label(column: Any) -> Callable[[Any], str]:
+        html = '<span data-pgqueue-label="{}">{}</span>'
+        return wraps(column)(
+            lambda row: format_html(html, column.short_description, column(row) or EMPTY_VALUE)
+        )
+
+    return [add_label(column) for column in columns]
+
+
+def render_time_ago(at: datetime, age: timedelta) -> str:
+    """Render a time as "5 min ago", with the exact timestamp as a tooltip."""
+    return render_time_element(at, _("%(age)s ago") % {"age": format_duration(age)})
 
 
 def render_time_element(at: datetime, text: str) -> str:
@@ -169,20 +199,15 @@ def job_link(row: HistoryRecordRow) -> str:
 @admin.display(description=gettext_lazy("time"))
 def created_ago(row: HistoryRecordRow) -> str:
     """Show how long ago the row was created, according to the database clock."""
-    return render_time_element(
-        row.created_at, _("%(age)s ago") % {"age": format_duration(row.clock - row.created_at)}
-    )
+    return render_time_ago(row.created_at, row.clock - row.created_at)
 
 
 @admin.display(description=gettext_lazy("task"))
 def task_name_and_module(job: Job | Schedule) -> str:
-    """Show the task's function name and module path, allowing line breaks in long paths."""
-    *modules, name = job.task.split(".")
-    html = format_html('<span title="{}">{}</span>', job.task, name)
-    if not modules:
-        return html
-    rest = format_html_join("", ".<wbr>{}", ((part,) for part in modules[1:]))
-    return format_html('{} <span class="pgqueue-path">{}{}</span>', html, modules[0], rest)
+    """Show the task's function name and module path, with the full path as a tooltip."""
+    module, _dot, name = job.task.rpartition(".")
+    html = '<span class="pgqueue-name" title="{}">{}</span> <span class="pgqueue-path">{}</span>'
+    return format_html(html, job.task, name, break_at_dots(module))
 
 
 @admin.display(description=gettext_lazy("state"))
@@ -311,9 +336,9 @@ def render_job_history_message(part: JobHistoryMessageValue) -> str:
     if isinstance(part, datetime):
         return render_time_element(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
-        link = render_link(_get_object_url(part), part.key)
+        link = render_link(_get_object_url(part), break_at_dots(part.key))
         return format_html("{} {}", link, _render_state_badge(part.state)) if part.state else link
-    return conditional_escape(str(part))
+    return break_at_dots(part)
 
 
 def _get_object_url(reference: ModelObjectReference) -> str:

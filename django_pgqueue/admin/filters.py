@@ -124,7 +124,7 @@ class CreationTimeFilter(ChoiceFilter):
 class IdFilter(ChoiceFilter):
     """Base class for list filters that read an ID from the query string.
 
-    The filter appears in the sidebar only while the query string contains an ID.
+    The filter appears only while the query string contains an ID.
     """
 
     def get_id(self) -> int | None:
@@ -231,7 +231,7 @@ class QueueFilter(RecentValuesFilter):
 class LimitKeyFilter(ChoiceFilter):
     """Filter jobs by the key that identifies their concurrency or rate limit.
 
-    The filter appears in the sidebar only while the query string contains a key.
+    The filter appears only while the query string contains a key.
     """
 
     title = _("limit")

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @admin.display(description=gettext_lazy("key"))
 def limit_key(limit: LimitRow) -> str:
     """Show the key that identifies a concurrency or rate limit, wrapping long keys across lines."""
-    return format_html('<span class="pgqueue-worker">{}</span>', limit.key)
+    return display.render_name(limit.key)
 
 
 def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
@@ -186,11 +186,8 @@ class LimitAdmin(StatusPageAdmin):
     list_display = [
         limit_key,
         limit_state,
-        active_job_count,
-        blocked_job_count,
-        effective_limit,
-        declared_limit,
-        overridden_by,
+        *display.add_mobile_labels(active_job_count, blocked_job_count),
+        *display.add_mobile_labels(effective_limit, declared_limit, overridden_by),
     ]
     list_filter = [HasOverrideFilter]
     search_fields = ["key"]

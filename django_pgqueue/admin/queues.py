@@ -201,9 +201,8 @@ class QueueChangeList(BoundedChangeList):
         overviews = fetch_queue_overviews(using=get_queue_database()).values()
         queues = [build_queue(each) for each in sorted(overviews, key=lambda each: each.name != ALL_QUEUES)]
         self.result_list = queues
-        self.result_count = len(queues)
+        self.result_count = self.full_result_count = len(queues)
         self.paginator = Paginator(queues, max(len(queues), 1))
-        self.full_result_count = None
         self.show_full_result_count = self.can_show_all = self.multi_page = False
         self.show_admin_actions = True
 
@@ -214,7 +213,11 @@ class QueueAdmin(StatusPageAdmin):
 
     ordering = ("pk",)
     form = QueueForm
-    list_display = [queue_display_name, queue_state, concurrency_limit, *COUNT_COLUMNS]
+    list_display = [
+        queue_display_name,
+        queue_state,
+        *display.add_mobile_labels(concurrency_limit, *COUNT_COLUMNS),
+    ]
     actions = [pause_queues, resume_queues]
     fieldsets = [(gettext_lazy("Settings"), {"fields": ["is_paused", "resume_at", "concurrency"]})]
 

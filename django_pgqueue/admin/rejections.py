@@ -95,13 +95,8 @@ class RejectionAdmin(JobHistoryRecordAdmin):
     list_display = [
         display.row_id,
         display.created_ago,
-        display.job_link,
-        rejected_write_type,
-        rejection_reason,
-        fencing_token,
-        late_by,
-        job_state_at_rejection,
-        display.worker,
+        *display.add_mobile_labels(display.job_link, rejected_write_type, rejection_reason, fencing_token),
+        *display.add_mobile_labels(late_by, job_state_at_rejection, display.worker),
     ]
     list_filter = [
         CreationTimeFilter,

@@ -24,14 +24,10 @@ from ..exceptions import InvalidPayload
 from ..formatting import format_duration, format_number
 from ..models import Schedule
 from ..monitoring.arguments import JobValueReader
+from ..monitoring.history import format_timestamp
 from ..operations import disable_schedule, enable_schedule, run_schedule, schedule_runs, schedule_status
 from ..operations.enqueue import build_placeholder_error, find_placeholders, find_task_to_enqueue
-from ..operations.schedules import (
-    LISTED_OCCURRENCES,
-    format_time,
-    save_schedule_changes,
-    validate_schedule_task,
-)
+from ..operations.schedules import LISTED_OCCURRENCES, save_schedule_changes, validate_schedule_task
 from ..serialization import get_payload_arguments, normalize_arguments, parse_json_for_display
 from ..tasks.options import get_extra_options
 from ..tasks.parameter_names import name_positional_arguments
@@ -177,6 +173,12 @@ class ScheduleForm(ChangeTrackingModelForm):
             self.add_error("name", _("A schedule with this name already exists."))
 
 
+@admin.display(description=gettext_lazy("name"))
+def schedule_name(schedule: ScheduleRow) -> str:
+    """Show the schedule's name, which is often a dotted path."""
+    return display.render_name(schedule.name)
+
+
 @admin.display(description=gettext_lazy("state"))
 def schedule_state_badge(schedule: ScheduleRow) -> str:
     """Show whether the schedule is enabled, disabled, overdue or unable to enqueue jobs."""
@@ -201,19 +203,19 @@ def schedule_rule_description(schedule: ScheduleRow) -> str:
 
 @admin.display(description=gettext_lazy("next run"))
 def next_run_at(schedule: ScheduleRow) -> str:
-    """Show the next occurrence in the schedule's time zone."""
-    return (
-        _render_scheduled_time(schedule, schedule.status.occurrences[0])
-        if schedule.status.occurrences
-        else display.EMPTY_VALUE
-    )
+    """Show how long it is until the next occurrence, or how long ago it was due."""
+    if not schedule.status.occurrences:
+        return display.EMPTY_VALUE
+    at, now = schedule.status.occurrences[0], schedule.status.at
+    phrase = _("due in %(age)s") if at > now else _("%(age)s ago")
+    return display.render_time_element(at, phrase % {"age": format_duration(at - now)})
 
 
 @admin.display(description=gettext_lazy("last run"))
 def last_run_at(schedule: ScheduleRow) -> str:
     """Show when the schedule was last due, even if that run was skipped."""
     last = schedule.status.last_run_at
-    return display.EMPTY_VALUE if last is None else _render_scheduled_time(schedule, last)
+    return display.EMPTY_VALUE if last is None else display.render_time_ago(last, schedule.status.at - last)
 
 
 @admin.display(description=gettext_lazy("last job"))
@@ -237,12 +239,10 @@ class ScheduleAdmin(StatusPageAdmin):
     form = ScheduleForm
     deletable = True
     list_display = [
-        "name",
+        schedule_name,
         schedule_state_badge,
         schedule_rule_description,
-        next_run_at,
-        last_run_at,
-        last_job,
+        *display.add_mobile_labels(next_run_at, last_run_at, last_job),
         display.task_name_and_module,
     ]
     list_filter = [EnabledFilter]
@@ -440,7 +440,7 @@ def preview_schedule_rule(rule: str, time_zone: str) -> dict[str, Any]:
     try:
         parsed_rule = parse_schedule(rule, time_zone.strip())
         occurrences = [
-            format_time(occurrence, parsed_rule.zone)
+            format_timestamp(occurrence, parsed_rule.zone)
             for occurrence in islice(parsed_rule.occurrences(datetime.now(UTC)), LISTED_OCCURRENCES)
         ]
     except ValueError as error:
@@ -470,7 +470,7 @@ def attach_status_to_schedules(schedules: list[ScheduleRow]) -> list[ScheduleRow
 
 
 def _render_scheduled_time(schedule: ScheduleRow, moment: datetime) -> str:
-    return display.render_time_element(moment, schedule.status.format_time(moment))
+    return display.render_time_element(moment, format_timestamp(moment, schedule.status.zone))
 
 
 def _render_job(job_id: int, *, exists: bool) -> str:

@@ -61,9 +61,6 @@ class StatusPageAdmin(ReadOnlyAdmin):
 
     change_form_template = "admin/django_pgqueue/status_page.html"
 
-    class Media:
-        css = {"all": ["django_pgqueue/admin.css", "django_pgqueue/jobs.css"]}
-
     def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
         """Return the content of the object's page. Subclasses must implement this method."""
         raise NotImplementedError

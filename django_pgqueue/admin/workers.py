@@ -85,9 +85,7 @@ def host_and_pid(worker: WorkerRow) -> str:
 @admin.display(description=gettext_lazy("last seen"))
 def last_seen(worker: WorkerRow) -> str:
     """Show how long ago the worker last reported its status."""
-    return display.render_time_element(
-        worker.seen_at, _("%(age)s ago") % {"age": format_duration(worker.unseen_for)}
-    )
+    return display.render_time_ago(worker.seen_at, worker.unseen_for)
 
 
 @admin.display(description=gettext_lazy("uptime"))
@@ -156,14 +154,8 @@ class WorkerAdmin(StatusPageAdmin):
     list_display = [
         "id",
         worker_status_badge,
-        memory_use,
-        claimed_job_counts,
-        pool_size,
-        served_queue_names,
-        last_seen,
-        uptime,
-        host_and_pid,
-        package_version,
+        *display.add_mobile_labels(memory_use, claimed_job_counts, pool_size, served_queue_names),
+        *display.add_mobile_labels(last_seen, uptime, host_and_pid, package_version),
     ]
     actions = [drain_workers]
     search_fields = ["id"]

@@ -94,7 +94,7 @@ class ScheduleStatus:
         Returns:
             The local time with its UTC offset, such as ``"2026-10-25 02:30:00+01:00"``.
         """
-        return format_time(moment, self.zone)
+        return moment.astimezone(self.zone).isoformat(" ", "seconds")
 
     @property
     def is_from_code(self) -> bool:
@@ -113,11 +113,6 @@ class ScheduleStatus:
             bool(self.occurrences)
             and self.at - self.occurrences[0] > get_health_thresholds().schedule_overdue_after
         )
-
-
-def format_time(moment: datetime, zone: tzinfo) -> str:
-    """Format an aware datetime in `zone`, as in "2026-10-25 02:30:00+01:00"."""
-    return moment.astimezone(zone).isoformat(" ", "seconds")
 
 
 # The named schedules, or all for NULL, with the state of each last job (joined by primary key) or its saved result

@@ -31,6 +31,14 @@ def link(url: str, text: object) -> str:
 
 
 @register.filter
+def break_at_dots(text: object) -> str:
+    """Escape `text`, and let the browser wrap the dotted paths in it after a dot."""
+    from ..admin import display
+
+    return display.break_at_dots(text)
+
+
+@register.filter
 def render_job_history_message(message: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML."""
     from ..admin import display

@@ -10,14 +10,19 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.models import Job
 
 
+def get_page_html(response: Any) -> str:
+    """Return the page's HTML without the optional line breaks in dotted names."""
+    return response.content.decode().replace("<wbr>", "")
+
+
 def get_page_text(response: Any) -> str:
     """Return the page's text without tags and runs of white space."""
-    return " ".join(re.sub(r"<[^>]*>", " ", response.content.decode()).split())
+    return " ".join(re.sub(r"<[^>]*>", " ", get_page_html(response)).split())
 
 
 def get_row_cells(response: Any, job: Job) -> dict[str, str]:
     """Return the columns of the row of `job` by name."""
-    rows = response.content.decode().split("<tr>")
+    rows = get_page_html(response).split("<tr>")
     row = next(row for row in rows if f"/job/{job.pk}/change/" in row)
     matches = re.findall(r'<t[dh] class="field-(\w+)[^"]*">(.*?)</t[dh]>', row, re.DOTALL)
     return {name: " ".join(re.sub(r"<[^>]*>", " ", text).split()) for name, text in matches}

@@ -148,3 +148,18 @@ def test_jobs_that_finish_during_the_count_are_listed_as_they_were_selected(
     changelist = superuser_client.get(f"{BASE}job/?state=ready").context["cl"]
     assert changelist.total.value == 51
     assert {job.state for job in changelist.result_list} == {"ready"}
+
+
+@pytest.mark.parametrize("name", [*LISTS, "schedule", "limitstate", "queue"])
+def test_every_list_has_a_plain_title_and_filter_menus(name: str, superuser_client: Client) -> None:
+    page = superuser_client.get(f"{BASE}{name}/")
+    assert f"<h1>{name.removesuffix('state').title()}s</h1>" in page.text
+    assert 'id="changelist-filter"' not in page.text
+    assert ('name="pgqueue-filter"' in page.text) is (name not in ("worker", "queue"))
+
+
+@pytest.mark.parametrize("name", ["job", "failure"])
+def test_show_all_is_offered_only_if_the_list_is_filtered(name: str, superuser_client: Client) -> None:
+    queries = ["", "q=", "task=", "o=1", "database=default", "q=a", "task=a"]
+    pages = {query: superuser_client.get(f"{BASE}{name}/?{query}") for query in queries}
+    assert [query for query, page in pages.items() if "Show all" in page.text] == ["q=a", "task=a"]

@@ -188,7 +188,7 @@ def test_failed_job_page_shows_latest_traceback_above_the_timeline(
         "order=4711",
         "traceback-2",
         "Timeline",
-        "retried",
+        "Generation 1 failed",
         "traceback-1",
         "Priority",
     ]

@@ -15,6 +15,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.monitoring.history import format_timestamp
 from testproject import consumer
+from tests.admin.helpers import get_page_html
 from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
 BASE = "/admin/django_pgqueue/"
@@ -87,7 +88,7 @@ def test_timeline_lists_job_history_in_chronological_order(
         "Finished as done",
         "Rejected: complete by generation 2, superseded",
     ]
-    html = page.content.decode()
+    html = get_page_html(page)
     assert "the job was at generation 3, 3 min 20 s after the job was claimed again" in html
     assert "was rejected 3 min 20 s after the job was claimed again" in html
     assert "3 min 35 s" not in html  # The same delay, measured from the lease's expiry.
@@ -142,7 +143,7 @@ def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> No
         "Cancellation requested, generation 5",
         "Finished as cancelled",
     ]
-    html = page.content.decode()
+    html = get_page_html(page)
     for text in ("still running at the shutdown timeout", "for 1:00:00", "anna", "ben", "cleo", "dora"):
         assert text in html
 
@@ -156,7 +157,7 @@ def test_cancellation_of_waiting_job_appears_once_in_timeline(superuser_client: 
         "Cancellation requested, generation 0",
         "Finished as cancelled",
     ]
-    assert "cancelled immediately" in page.content.decode()
+    assert "cancelled immediately" in get_page_html(page)
 
 
 def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client) -> None:
@@ -167,7 +168,7 @@ def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client)
     )
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert "No matching task, generation 1" in get_timeline_titles(page)
-    assert "No module named" in page.content.decode()
+    assert "No module named" in get_page_html(page)
 
 
 def test_timeline_shows_cancellation_requested_through_raw_sql(
@@ -204,3 +205,14 @@ def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -
     assert get_timeline_titles(superuser_client.get(f"{JOBS}{job}/change/")) == ["Enqueued"]
     (listed,) = superuser_client.get(JOBS).context["cl"].result_list
     assert listed.rejected_completions == 0
+
+
+def test_repeated_failures_are_not_retold_and_a_bare_traceback_is_omitted(superuser_client: Client) -> None:
+    job_id = new_job(max_attempts=4)
+    for delay in (timedelta(0), timedelta(0), timedelta(0), None):
+        consumer.fail(claim_one(), ValueError("no such order"), delay=delay)
+    page = superuser_client.get(f"{JOBS}{job_id}/change/")
+    assert not page.context["attempt_summary"]
+    assert page.text.count("no such order") == 5  # The last error, and each entry of the timeline.
+    page = superuser_client.get(f"/admin/django_pgqueue/failure/{Failure.objects.latest('pk').pk}/change/")
+    assert page.text.count("no such order") == 1

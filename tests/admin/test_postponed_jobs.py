@@ -80,8 +80,54 @@ def test_repeated_postponements_are_one_timeline_entry(superuser_client: Client)
     ]
     chart = page.context["chart"]
     assert (len(chart.lanes), chart.omitted_attempts) == (3, 0)
-    assert "13 × no matching task" in get_page_text(page)
+    assert not page.context["attempt_summary"]
     assert "not recorded" not in get_page_text(page)
+
+
+def test_summary_and_timeline_count_the_same_postponements(db: None) -> None:
+    job_id = new_job()
+    claim_one()
+    operations.revoke_lease(job_id, generation=1)
+    postpone(16)
+    history = load_job_history(job_id)
+    assert "16 × no matching task" in str(history.attempt_summary[0])
+    assert history.entries[-1].title.startswith("Postponed 16 times")
+
+
+@pytest.mark.parametrize("state", ["failed", "cancelled"])
+def test_job_that_is_postponed_again_after_a_retry_has_a_time_for_every_entry(db: None, state: str) -> None:
+    job_id = new_job()
+    postpone(3)
+    if state == "failed":
+        make_ready()
+        consumer.fail(claim_one(), TypeError())
+    else:
+        operations.cancel(job_id)
+    operations.retry(job_id)
+    postpone(2)
+    entries = load_job_history(job_id).entries
+    assert [entry.title for entry in entries if entry.at is None] == []
+    assert entries[2].title == "Postponed 3 times, generations 1 to 3"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_summaries_omit_the_advice_for_one_job_and_suggest_retrying_all(superuser_client: Client) -> None:
+    for _ in range(20):
+        job_id = new_job()
+        consumer.fail(claim_one(), TypeError(f"no plan\nDeploy it, and run jobs retry {job_id}."))
+    other_id = new_job(task="shop.tasks.other")
+    consumer.fail(claim_one(), ValueError())
+    call_command("pgqueue", "status", stdout=(output := StringIO()))
+    status = " ".join(output.getvalue().split())
+    urls = ("", "job/", "failure/", "failure/groups/")
+    for text in (status, *(superuser_client.get(f"/admin/django_pgqueue/{url}").text for url in urls)):
+        assert "no plan" in text and "Deploy it" not in text
+    assert "Deploy it" in superuser_client.get(f"{JOBS}{job_id}/change/").text
+
+    command = "pgqueue jobs retry --state failed --task shop.tasks.nothing"
+    assert command in status
+    call_command(*command.split(), stdout=StringIO())
+    assert Job.objects.get(state="failed").pk == other_id
 
 
 def test_changed_error_replaces_the_previous_one(superuser_client: Client) -> None:

@@ -9,6 +9,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.monitoring.history import format_timestamp
 from tests.admin.helpers import get_page_text, get_row_cells
 
 BASE = "/admin/django_pgqueue/"
@@ -64,8 +65,8 @@ def test_admin_distinguishes_two_claims_given_the_same_number_after_failover(
     )
     assert "1 (also used by a newer claim)" in get_page_text(superuser_client.get(f"{BASE}rejection/"))
     page = get_page_text(superuser_client.get(f"{BASE}rejection/{rejection.pk}/change/"))
-    assert "Claimed at:" in page
-    assert "Claim time at rejection:" in page
+    assert f"Claimed at {format_timestamp(rejection.claimed_at)}" in page
+    assert f"Claim time at rejection {format_timestamp(late)}" in page
     assert (
         "a newer claim had the same generation, which can happen after a database failover or restore"
         in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))

@@ -24,7 +24,7 @@ def test_page_lists_runs_and_links_to_existing_jobs(
     finish(pruned.id, "failed", 40)
     operations.delete(pruned)
     response = superuser_client.get(url)
-    assert f"2026-03-01 03:00:00+01:00 done 1 min 15 s manual {kept.id}" in get_page_text(response)
+    assert f"2026-03-01 03:00:00 CET done 1 min 15 s manual {kept.id}" in get_page_text(response)
     assert f"failed 40 s manual {pruned.id} (deleted)" in get_page_text(response)
     assert f"/job/{kept.id}/" in response.content.decode()
     assert f"/job/{pruned.id}/" not in response.content.decode()

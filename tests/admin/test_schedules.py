@@ -71,8 +71,8 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     create_schedule()
     create_schedule("broken", rule="61 * * * *", enabled=False, error="the reason")
     found = get_page_text(superuser_client.get(SCHEDULES))
-    assert "at 03:00 every day, Europe/Berlin time" in found
-    assert " 03:00:00+0" in found
+    assert "at 03:00 every day (Europe/Berlin)" in found
+    assert "(Europe/Berlin) due in " in found
     assert "the minute must be 0 to 59" in found
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=error"))
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=enabled&q=night"))
@@ -90,7 +90,7 @@ def test_schedule_page_shows_upcoming_runs_and_last_job(
     schedule = create_schedule(last_job_id=job.pk, error=XSS_PAYLOAD)
     response = superuser_client.get(get_schedule_url(schedule))
     text = response.content.decode()
-    assert text.count(" 03:00:00+0") >= 5
+    assert text.count(" 03:00:00 CE") >= 5
     assert f'href="/admin/django_pgqueue/job/{job.pk}/change/"' in text
     assert XSS_PAYLOAD not in text and "alert(7)" in text
     Job.objects.all().delete()
@@ -270,8 +270,8 @@ def test_view_only_user_cannot_preview_schedule_run_times(
 ) -> None:
     url = f"{SCHEDULES}preview/"
     found = superuser_client.get(url, {"rule": "0 3 * * *", "time_zone": "Europe/Berlin"}).json()
-    assert found["description"] == "at 03:00 every day, Europe/Berlin time"
-    assert [occurrence[10:19] for occurrence in found["occurrences"]] == [" 03:00:00"] * 5
+    assert found["description"] == "at 03:00 every day (Europe/Berlin)"
+    assert [occurrence[10:22] for occurrence in found["occurrences"]] == [" 03:00:00 CE"] * 5
     assert "is not a valid schedule" in superuser_client.get(url).json()["problem"]
     assert make_staff_client("view_schedule").get(url).status_code == 403
     text = superuser_client.get(f"{SCHEDULES}add/").content.decode()

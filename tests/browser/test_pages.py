@@ -9,8 +9,8 @@ from django.contrib.auth.models import Permission, User
 from django.db.models import Model
 from django.test import Client
 
-from django_pgqueue.models import Failure, Job, LimitState
-from tests.support.incident import Incident
+from django_pgqueue.models import Failure, Job, JobStats, LimitState, Schedule
+from tests.support.incident import SYNC, Incident
 
 from .checker import PageChecker
 from .pages import MODELS, find_confirmation_forms, get_page_urls
@@ -20,6 +20,18 @@ INJECT_SCRIPT_JS = """() => {
     const script = document.createElement("script");
     script.textContent = "window.hasRun = true";
     document.body.append(script);
+}"""
+FIND_BROKEN_WORDS_JS = """content => {
+    const texts = document.createTreeWalker(content, NodeFilter.SHOW_TEXT), range = new Range(), broken = [];
+    while (texts.nextNode()) {
+        if (!texts.currentNode.parentElement.checkVisibility()) continue;
+        for (const word of texts.currentNode.data.matchAll(/\\w+/g)) {
+            range.setStart(texts.currentNode, word.index);
+            range.setEnd(texts.currentNode, word.index + word[0].length);
+            if (new Set([...range.getClientRects()].map(box => box.top)).size > 1) broken.push(word[0]);
+        }
+    }
+    return broken;
 }"""
 
 
@@ -76,6 +88,34 @@ def test_text_has_usable_width_on_phone_and_tablet(url: str, selector: str, chec
     for width in (390, 820):
         checker.page.set_viewport_size({"width": width, "height": 800})
         assert checker.page.locator(selector).evaluate("element => element.offsetWidth") >= 100
+
+
+def test_long_names_neither_break_mid_word_nor_widen_the_page(
+    sample_incident: Incident, checker: PageChecker
+) -> None:
+    path = "billing.subscriptions.tasks.nightly_usage_report"
+    for model in (Job, Failure, JobStats):
+        model.objects.filter(task=SYNC).update(task=path)
+    Failure.objects.update(exception_class="django.db.backends.postgresql.OperationalError")
+    LimitState.objects.create(key=path, concurrency=1)
+    schedule = Schedule.objects.create(name=path, task=path, rule="0 3 * * *")
+    pages = [f"job/{sample_incident.one_of_the_failed}/change/", f"schedule/{schedule.pk}/change/"]
+    for url in ("", "taskstats/", "schedule/", "limitstate/", "failure/", *pages):
+        checker.open(f"/admin/django_pgqueue/{url}")
+        for width in (390, 1440):
+            checker.page.set_viewport_size({"width": width, "height": 800})
+            assert checker.page.locator("#content").evaluate(FIND_BROKEN_WORDS_JS) == [], (url, width)
+            assert checker.page.evaluate("document.documentElement.scrollWidth") <= width, url
+
+
+def test_dashboard_figures_have_equal_widths(sample_incident: Incident, checker: PageChecker) -> None:
+    checker.open("/admin/django_pgqueue/")
+    for width in (390, 1280, 1440):
+        checker.page.set_viewport_size({"width": width, "height": 800})
+        widths = checker.page.locator(".pgqueue-figures li").evaluate_all(
+            "all => all.map(each => each.offsetWidth)"
+        )
+        assert max(widths) - min(widths) <= 1
 
 
 def test_tabs_menus_and_buttons_are_not_underlined(sample_incident: Incident, checker: PageChecker) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -20,12 +21,12 @@ pytestmark = [
 
 
 def click_from_dashboard(checker: PageChecker, size: tuple[int, int], *selectors: str) -> list[int]:
-    """Follow up to three links, and return the IDs in the list that they lead to."""
+    """Click up to three links or menus, and return the IDs in the list that they lead to."""
     assert len(selectors) <= 3
     checker.page.set_viewport_size({"width": size[0], "height": size[1]})
     checker.open("/admin/django_pgqueue/")
     for selector in selectors:
-        with checker.page.expect_navigation():
+        with nullcontext() if selector.startswith("summary") else checker.page.expect_navigation():
             checker.page.click(selector)
     return [int(text) for text in checker.page.locator("tbody .field-row_id").all_inner_texts()]
 
@@ -36,7 +37,11 @@ def test_failures_are_traced_to_one_host(checker: PageChecker, size: tuple[int, 
         Failure.objects.create(job=job, generation=1, kind="error", worker=worker).pk
         for worker in ("web2-7-ab", "web2-7-ab", "web2-7-ab", "web1-7-cd")
     )
-    links = (".pgqueue-navigation a:text('Failures')", "#changelist-filter a:text('web2-7-ab')")
+    links = (
+        ".pgqueue-navigation a:text('Failures')",
+        "summary:text('Worker')",
+        "details a:text('web2-7-ab')",
+    )
     assert click_from_dashboard(checker, size, *links) == ids[::-1]
 
 

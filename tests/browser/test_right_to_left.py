@@ -19,7 +19,7 @@ TEXT_ORDER_JS = """() => {
     for (let text; (text = texts.nextNode());) {
         const said = text.data.trim();
         const place = text.parentElement.closest("td, li, p, .readonly, svg");
-        const isNone = text.parentElement.closest("title, .paginator, .actions, #toolbar, #changelist-filter");
+        const isNone = text.parentElement.closest("title, .paginator, .actions, #toolbar");
         if (!/[a-z]/i.test(said) || /[\\u0590-\\u05ff]/.test(said) || isNone || !place?.checkVisibility()) {
             continue;
         }

@@ -32,10 +32,7 @@ def test_schedule_list_is_not_clipped_at_1440_pixels(
     checker.open(SCHEDULES)
     assert checker.page.locator("html").get_attribute("lang") == language
     assert checker.page.locator("#nav-sidebar").is_visible()
-    table, filters = (
-        checker.page.locator(each).bounding_box() for each in ("#result_list", "#changelist-filter")
-    )
-    assert table and filters and table["x"] + table["width"] <= filters["x"]
+    assert checker.page.locator("#result_list").evaluate("each => each.getBoundingClientRect().right") <= 1440
     assert checker.page.locator(".results").evaluate("each => each.scrollWidth <= each.clientWidth")
 
 

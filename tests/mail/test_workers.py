@@ -13,6 +13,7 @@ from django.test import Client
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
 from tests.admin.conftest import JOBS
+from tests.admin.helpers import get_page_html
 from tests.admin.test_job_list import find
 from tests.mail.tools import MailServer, get_log_without_email_errors
 from tests.support.harness import ProcessHarness
@@ -93,7 +94,7 @@ def test_no_page_search_or_command_reveals_a_reset_link(
     ):
         call_command("pgqueue", *command.split(), stdout=output)
     log = get_log_without_email_errors(caplog)
-    for text in (*(response.content.decode() for response in responses), output.getvalue(), log):
+    for text in (*map(get_page_html, responses), output.getvalue(), log):
         assert not any(secret in text for secret in (token, "grace@example.com", "Password reset on"))
     assert find(viewer, token) == find(viewer, "grace@example.com") == []
     assert find(viewer, "send_email") == [job_id]

@@ -243,7 +243,9 @@ def limit_key_link(job: Job) -> str:
     """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
     if job.limit_key is None:
         return EMPTY_VALUE
-    return render_link(admin_url("job_changelist", limit_key=job.limit_key), job.limit_key)
+    return render_link(
+        admin_url("job_changelist", limit_key=job.limit_key), display.render_name(job.limit_key)
+    )
 
 
 @admin.display(description=gettext_lazy("unique key"))

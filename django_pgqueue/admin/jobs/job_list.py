@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cached_property, wraps
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
@@ -26,7 +26,7 @@ from ...constants import (
     State,
     parse_row_id,
 )
-from ...formatting import format_number
+from ...formatting import format_number, get_first_line
 from ...models import Failure, Job
 from ...models.event import select_postponement
 from ...monitoring.arguments import JobValueReader
@@ -35,7 +35,7 @@ from .. import display, timeouts
 from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList
 from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
-from ..filters import BEFORE_PARAM, ChoiceFilter, RecentValuesFilter, StateFilter
+from ..filters import BEFORE_PARAM, StateFilter
 from ..page_state import get_page_state
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
@@ -293,20 +293,6 @@ class JobChangeList(BoundedChangeList):
             for state, label in choices
         ]
 
-    def get_filter_menus(self) -> list[tuple[Any, list[Any], bool]]:
-        """Return each drop-down menu's filter, its choices, and whether the choices may be incomplete.
-
-        Return an empty list if any filter is not a `ChoiceFilter`, so that Django's filter sidebar is used
-        instead.
-        """
-        if not all(isinstance(spec, ChoiceFilter) for spec in self.filter_specs):
-            return []
-        return [
-            (spec, list(spec.choices(self)), isinstance(spec, RecentValuesFilter))
-            for spec in self.filter_specs
-            if not isinstance(spec, StateFilter)
-        ]
-
 
 def build_last_error_expression() -> Case:
     """Return an expression for the kind, class and message of a job's latest failure. It is NULL after a success."""
@@ -357,14 +343,4 @@ def _format_error(kind: str, exception_class: str, message: str) -> str:
     label = str(dict(FailureKind.choices).get(kind, kind))
     if kind == FailureKind.LEASE_EXPIRED:  # The message mostly repeats the label.
         return label
-    return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, message)))
-
-
-def add_mobile_label_to_column(column: Any) -> Callable[[Any], str]:
-    """Wrap a list column so that CSS can show its heading next to the value on narrow screens."""
-
-    @wraps(column)
-    def render_cell(job: JobRow) -> str:
-        return format_html('<span data-pgqueue-label="{}">{}</span>', column.short_description, column(job))
-
-    return render_cell
+    return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, get_first_line(message))))

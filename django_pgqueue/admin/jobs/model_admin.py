@@ -13,7 +13,6 @@ from django.db.models import Exists, F, Model, OuterRef, Q, QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from ..rows import JobRow
 
 RECENT_PERIOD = timedelta(hours=24)
-REJECTED_COMPLETIONS_COLUMN = job_list.add_mobile_label_to_column(display.rejected_completions)
+(REJECTED_COMPLETIONS_COLUMN,) = display.add_mobile_labels(display.rejected_completions)
 
 
 def count_recent_rejected_completions() -> CappedCount:
@@ -76,11 +75,9 @@ class JobAdmin(ReadOnlyAdmin):
         display.row_id,
         display.state,
         job_list.task_summary,
-        job_list.add_mobile_label_to_column(display.queue),
+        *display.add_mobile_labels(display.queue),
         display.age,
-        job_list.add_mobile_label_to_column(display.duration),
-        job_list.add_mobile_label_to_column(display.attempts),
-        job_list.add_mobile_label_to_column(display.generation),
+        *display.add_mobile_labels(display.duration, display.attempts, display.generation),
         REJECTED_COMPLETIONS_COLUMN,
     ]
     sortable_by = None  # Every column that declares an ordering.
@@ -113,7 +110,7 @@ class JobAdmin(ReadOnlyAdmin):
             gettext_lazy("Details"),
             {
                 "fields": [
-                    "task",
+                    display.task_name_and_module,
                     display.queue,
                     "priority",
                     display.age,
@@ -139,9 +136,6 @@ class JobAdmin(ReadOnlyAdmin):
             },
         ),
     ]
-
-    class Media:
-        css = {"all": ["django_pgqueue/admin.css", "django_pgqueue/jobs.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the jobs, annotated with the worker and queue details that the admin displays.
@@ -206,9 +200,9 @@ class JobAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Show the job list, with a count of the results recently rejected because of a lost lease."""
-        extra: dict[str, Any] = {"title": capfirst(self.opts.verbose_name_plural)}
+        extra: dict[str, Any] = {}
         if display.current_user_can_view("rejection"):
-            extra |= {
+            extra = {
                 "recent_rejected_completions": count_recent_rejected_completions,
                 "rejected_completions_url": display.admin_url("rejection_changelist", action="completions"),
             }
