@@ -503,7 +503,7 @@ def format_history(history: JobHistory, *, tracebacks: bool) -> Iterator[str]:
     if history.has_more:
         records = " and ".join(sorted(history.has_more))
         yield f"Only the newest {records} are shown."
-    if not tracebacks and any(entry.traceback for entry in history.entries):
+    if not tracebacks and any(entry.traceback or entry.log for entry in history.entries):
         yield "Use -v 2 to show tracebacks and logs."
 
 
