@@ -21,7 +21,7 @@ from django.db.models import Case, DateTimeField, F, Model, TextChoices, When
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
-from django.utils.html import conditional_escape, format_html, format_html_join
+from django.utils.html import conditional_escape, escape, format_html, format_html_join
 from django.utils.http import urlencode
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
@@ -99,8 +99,8 @@ def truncate(text: str, limit: int) -> str:
 
 def break_at_dots(text: object) -> str:
     """Escape `text`, and let the browser wrap the dotted paths in it after a dot."""
-    parts = re.split(r"(?<=\w\.)(?!py\b)(?=[^\W\d])", str(text))  # Keep "1.5" and "manage.py" whole.
-    return format_html_join(mark_safe("<wbr>"), "{}", ((part,) for part in parts))
+    # Keep "1.5" and "manage.py" whole.
+    return mark_safe(re.sub(r"(?<=\w\.)(?!py\b)(?=[^\W\d])", "<wbr>", escape(str(text))))
 
 
 def render_name(name: str) -> str:

@@ -65,7 +65,7 @@ class FromEpochMicroseconds(Func):
 
 
 # A B-tree rejects an entry of over 2,700 bytes, so only the start of a header is indexed. The "C" collation is the
-# fastest. Changing this expression requires a migration that rebuilds both indexes.
+# fastest. The first migration uses this expression, so a different one needs a new class and a new migration.
 _HEADER_PREFIX_CHARS = 200
 _HEADER_PREFIX = f"""(left(%(expressions)s ->> '%(header)s', {_HEADER_PREFIX_CHARS}) COLLATE "C")"""
 

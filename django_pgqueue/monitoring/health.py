@@ -451,8 +451,8 @@ def find_frequent_failure_problems(
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
-            task_option = f" --task {quote(group.task)}" if group.task else ""
-            command = format_command(f"pgqueue jobs retry --state failed{task_option}", using)
+            filters = f"--state failed --finished-within 12h --task {quote(group.task or 'TASK')}"
+            command = format_command(f"pgqueue jobs retry {filters}", using)
             yield Problem(
                 severity=Severity.WARNING,
                 kind=FAILURES,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from html import unescape
 from pathlib import Path
 from typing import Any
@@ -73,6 +74,8 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     found = get_page_text(superuser_client.get(SCHEDULES))
     assert "at 03:00 every day (Europe/Berlin)" in found
     assert "(Europe/Berlin) due in " in found
+    next_run_at = Schedule.objects.get(enabled=True).next_run_at
+    assert f'<time datetime="{next_run_at.isoformat()}"' in superuser_client.get(SCHEDULES).text
     assert "the minute must be 0 to 59" in found
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=error"))
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=enabled&q=night"))
@@ -398,3 +401,9 @@ def test_schedule_of_a_missing_task_can_be_disabled_and_rescheduled(superuser_cl
     assert superuser_client.post(url, data).status_code == 302
     schedule.refresh_from_db()
     assert (schedule.enabled, schedule.rule) == (False, "0 4 * * *")
+
+
+def test_schedule_list_says_how_overdue_the_next_run_is(superuser_client: Client) -> None:
+    create_schedule()
+    Schedule.objects.update(next_run_at=datetime.now(UTC) - timedelta(days=3))
+    assert "overdue by " in get_page_text(superuser_client.get(SCHEDULES))
