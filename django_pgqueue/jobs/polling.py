@@ -12,6 +12,7 @@ from ..constants import FINISHED_STATES, State
 from ..db.connections import get_idle_pooled_connections, in_test_transaction
 from ..db.sessions import CURRENT_TRACKER
 from ..db.sql import ROW_IS_UNCOMMITTED
+from ..exceptions import DoNotRetry
 from ..log import CURRENT_JOB
 from .lease import seconds_since_boot
 
@@ -32,13 +33,17 @@ POLL_STATE_IN_TRANSACTION = f"""
 """
 
 
+class UnboundedWait(DoNotRetry, RuntimeError):
+    """Raised if a job waits for another without a timeout. A retry would only enqueue the other job again."""
+
+
 class ResultPoller:
     """Poll a job until it finishes. `timeout` is a timedelta, a number of seconds, or None for no limit."""
 
     def __init__(self, job_id: int, *, timeout: timedelta | float | None, using: str) -> None:
         # Even if the other job has finished, so that the error does not depend on timing.
         if timeout is None and (job := CURRENT_JOB.get()) is not None:
-            raise RuntimeError(
+            raise UnboundedWait(
                 f"Job {job.lease.job_id} cannot wait for job {job_id} without a timeout, because waiting jobs could"
                 " occupy every worker slot forever. Use chain() to run one job after another, or pass a timeout."
             )

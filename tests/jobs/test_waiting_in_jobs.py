@@ -34,7 +34,7 @@ def test_immediate_backend_refuses_to_wait_without_a_timeout(task, settings):
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_worker_refuses_to_wait_without_a_timeout(harness, pool):
     other = str(harness.enqueue("noop"))
-    refused = [harness.enqueue(task.name, other, None, max_attempts=1) for task in TASKS]
+    refused = [harness.enqueue(task.name, other, None) for task in TASKS]
     allowed = [harness.enqueue(task.name, other, 60) for task in TASKS]
     assert harness.worker("--pool", pool, "--batch", wait=False).wait() == 0
     assert [harness.job(job)["state"] for job in refused + allowed] == ["failed", "failed", "done", "done"]
