@@ -161,8 +161,7 @@ class ScheduleForm(ChangeTrackingModelForm):
                     )
                 if task is None and not is_stored_path:
                     find_task_to_enqueue(schedule.task)  # Raises an error that suggests a similar path.
-                else:
-                    validate_schedule_task(schedule)
+                validate_schedule_task(schedule)
             except ValueError as error:
                 self.add_error(None, str(error))
         return data
@@ -208,7 +207,9 @@ def next_run_at(schedule: ScheduleRow) -> str:
     if not schedule.status.occurrences:
         return display.EMPTY_VALUE
     at, now = schedule.status.occurrences[0], schedule.status.at
-    phrase = _("due in %(age)s") if at > now else _("overdue by %(age)s")
+    phrase = _("due in %(age)s") if at > now else _("%(age)s ago")
+    if schedule.status.is_overdue:
+        phrase = _("overdue by %(age)s")
     return display.render_time_element(at, phrase % {"age": format_duration(at - now)})
 
 

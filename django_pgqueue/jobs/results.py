@@ -166,7 +166,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         Raises:
             TimeoutError: If the job has not finished within `timeout`.
             RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits,
-                or if the caller is a job and `timeout` is None.
+                or if the caller is a job and `timeout` is None, in which case that job is not retried.
             TaskResultDoesNotExist: If the job was deleted.
             TypeError: If `timeout` is not a timedelta, a number or None.
 
@@ -195,7 +195,7 @@ class JobResult(TaskResult, Generic[R_co]):  # type: ignore[misc]  # the stubs o
         Raises:
             TimeoutError: If the job has not finished within `timeout`.
             RuntimeError: If the current transaction enqueued or changed the job, or cannot see other commits,
-                or if the caller is a job and `timeout` is None.
+                or if the caller is a job and `timeout` is None, in which case that job is not retried.
             TaskResultDoesNotExist: If the job was deleted.
             TypeError: If `timeout` is not a timedelta, a number or None.
         """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ from html import unescape
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -74,8 +76,8 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     found = get_page_text(superuser_client.get(SCHEDULES))
     assert "at 03:00 every day (Europe/Berlin)" in found
     assert "(Europe/Berlin) due in " in found
-    next_run_at = Schedule.objects.get(enabled=True).next_run_at
-    assert f'<time datetime="{next_run_at.isoformat()}"' in superuser_client.get(SCHEDULES).text
+    (shown,) = re.findall(r'<time datetime="([^"]+)"', superuser_client.get(SCHEDULES).text)
+    assert f"{datetime.fromisoformat(shown).astimezone(ZoneInfo('Europe/Berlin')):%H:%M:%S}" == "03:00:00"
     assert "the minute must be 0 to 59" in found
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=error"))
     assert "1 schedule" in get_page_text(superuser_client.get(f"{SCHEDULES}?state=enabled&q=night"))
