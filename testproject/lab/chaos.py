@@ -278,17 +278,18 @@ class FaultInjector:
     def count_connections(self) -> None:
         """Count each worker's connections, and record workers that exceed the limit for too long."""
         rows = self._stage.observer.raw.execute(_SESSIONS).fetchall()
-        held = {str(worker): int(count) for worker, count in rows}
+        held = dict(rows)
         now = time.monotonic()
         for proxied in self.workers:
-            count = held.get(proxied.process.id, 0) if proxied.process.is_ready else 0
+            sessions = held.get(proxied.process.id, []) if proxied.process.is_ready else []
+            count = len(sessions)
             self.peak_connections = max(self.peak_connections, count)
             if count <= MAX_CONNECTIONS or proxied.thaw_at is not None:
                 proxied.over_limit_since = None
             elif proxied.over_limit_since is None:
                 proxied.over_limit_since = now
             elif now - proxied.over_limit_since > DEAD_CONNECTION_TIMEOUT_SECONDS:
-                self.connection_violations.append(f"{proxied.process.id}: {count}")
+                self.connection_violations.append(f"{proxied.process.id}: {sessions}")
                 proxied.over_limit_since = None
 
 
@@ -313,7 +314,9 @@ def _get_subprocess_pids(pid: int) -> list[int]:
 
 
 _SESSIONS = """
-    SELECT split_part(application_name, ' ', 2), count(*) FROM pg_stat_activity
+    SELECT split_part(application_name, ' ', 2),
+           array_agg(concat_ws(', ', application_name, state, now() - state_change, left(query, 40)))
+    FROM pg_stat_activity
     WHERE datname = current_database() AND application_name LIKE 'pgqueue worker-%' GROUP BY 1
 """
 

@@ -238,3 +238,17 @@ def test_timeout_retries_job_when_proxy_discards_replies(
     isolated_harness.wait_state(job, "done")
     assert isolated_harness.brief(job) == ("done", 2, 2)
     assert [kind for _, kind, _ in isolated_harness.failures(job)] == ["timeout"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pool", "role"), [("threads", "job 0"), ("processes", "job")])
+def test_session_of_a_kept_connection_is_terminated_after_an_unanswered_ping(
+    isolated_harness: ProcessHarness, proxy: Proxy, pool: str, role: str
+) -> None:
+    """The proxy answers keepalives and does not pass on the close, so the server would keep the session forever."""
+    harness, settings = isolated_harness, {"database": {"CONN_HEALTH_CHECKS": True}}
+    worker = start_proxied_worker(harness, proxy, "--pool", pool, "--concurrency", "1", settings=settings)
+    harness.wait_state(harness.enqueue("ask"), "done")
+    assert proxy.blackhole(role, replies=False) == 1
+    new_pid = harness.wait_state(harness.enqueue("ask"), "done")["result"]
+    assert [session["pid"] for session in harness.sessions(worker, "job")] == [new_pid]
