@@ -294,15 +294,16 @@ def test_timeout_cancels_a_query_that_reaches_the_server_late(make_harness: Make
 
     def body() -> None:
         execute()
-        # psycopg's lock holds the query back until the worker's first attempt to cancel it.
+        # psycopg's lock holds the query back until the worker has first looked for it.
         tracker, lock = CURRENT_JOB.get().connections, connection.connection.lock
         lock.acquire()
 
-        def cancel_nothing() -> None:
-            del tracker.cancel_queries
+        def find_nothing() -> list:
+            del tracker.get_busy_connections
             lock.release()
+            return []
 
-        tracker.cancel_queries = cancel_nothing
+        tracker.get_busy_connections = find_nothing
         with record_error(errors):
             execute(SLEEP)
 
@@ -366,11 +367,13 @@ def test_task_that_returns_without_noticing_its_timeout_is_done(make_harness: Ma
     assert get_orders() == ["slow"]
 
 
-def test_statement_that_is_running_in_only_one_later_round_is_spared(make_harness: MakeHarness) -> None:
+@pytest.mark.parametrize("idle_rounds", [0, 2])
+def test_statement_that_is_running_in_only_one_round_is_spared(
+    make_harness: MakeHarness, idle_rounds: int
+) -> None:
     def body() -> None:
         execute()
-        # The first round asks twice. The second then finds a statement, such as a COMMIT.
-        replies = [[], [], [connection.connection], [], [], []]
+        replies = [[]] * idle_rounds + [[connection.connection], [], [], []]  # As during a short COMMIT.
         CURRENT_JOB.get().connections.get_busy_connections = lambda: replies.pop(0) if replies else []
         while replies:
             time.sleep(0.01)

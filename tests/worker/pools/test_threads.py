@@ -368,4 +368,5 @@ def test_job_whose_start_returns_too_late_never_runs_and_is_not_blamed(
     harness.run(noop)
     harness.gate.set()
     harness.wait(lambda: not harness.pool.is_busy, "the old thread has exited")
-    assert (calls, [record.event for record in caplog.records]) == ([], ["statement_stuck"])
+    events = [record.event for record in caplog.records if record.name == "django_pgqueue"]
+    assert (calls, events) == ([], ["statement_stuck"])
