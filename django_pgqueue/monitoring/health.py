@@ -451,7 +451,7 @@ def find_frequent_failure_problems(
     for group in groups:
         if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
-            filters = f"--state failed --finished-within 12h --task {quote(group.task or 'TASK')}"
+            filters = f"--state failed --task {quote(group.task or 'TASK')} --finished-within 12h"
             command = format_command(f"pgqueue jobs retry {filters}", using)
             yield Problem(
                 severity=Severity.WARNING,

@@ -43,7 +43,7 @@ PARSED_COLUMNS = {"rule", "time_zone", "declared"}
 # not translate.
 UNTRANSLATED_TERMS = re.compile(
     r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
-    r"|manage\.py pgqueue jobs (?:cancel \d+ --force|retry --state failed --finished-within 12h --task)|\d/[smhd]\b"
+    r"|manage\.py pgqueue jobs (?:cancel \d+ --force|retry --state failed --task)|--finished-within 12h|\d/[smhd]\b"
 )
 
 
