@@ -89,7 +89,7 @@ def bad_deploy(harness: ProcessHarness, settings: Any, monkeypatch: pytest.Monke
     leak_memory.enqueue(420)
     failed = charge.enqueue(4711, "EURO")
     harness.wait_state(int(failed.id), "failed")
-    harness.wait(Worker.objects.filter(memory_mb__gte=400, running=5).exists, harness.logs)
+    harness.wait(Worker.objects.filter(child_memory_mb__gte=400, running=5).exists, harness.logs)
 
 
 def test_each_question_is_answered_within_three_clicks(bad_deploy: None, checker: PageChecker) -> None:
@@ -98,8 +98,8 @@ def test_each_question_is_answered_within_three_clicks(bad_deploy: None, checker
         find_slow_task_and_busiest_task,
         read_log_of_failed_job,
         find_flooding_customer,
-        cancel_flood,
         find_worker_with_high_memory,
+        cancel_flood,  # This replaces a child process, possibly the one that has leaked.
         review_nightly_runs,
     ):
         operator.start_at_dashboard()
