@@ -292,6 +292,7 @@ _TERMINATE_BACKEND = f"""
                 WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
     FROM pg_stat_activity
     WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
+      AND pid <> pg_backend_pid()
     {OWN_STATEMENT}
 """
 

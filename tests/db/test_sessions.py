@@ -233,6 +233,14 @@ def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
         assert is_alive(other.info.backend_pid)
 
 
+def test_new_database_session_with_reused_pid_does_not_terminate_itself() -> None:
+    """A restarted container hands out the same PIDs again."""
+    connection.ensure_connection()
+    pid = connection.connection.info.backend_pid
+    terminate_stale_db_session(connection, pid)
+    assert is_alive(pid)
+
+
 def test_database_session_waiting_for_replication_is_not_terminated() -> None:
     """Terminating the backend would make its commit visible before the standby acknowledges it."""
     with mock.patch.object(
