@@ -53,7 +53,9 @@ def test_job_succeeds_if_timeout_kills_its_process_during_commit(harness: Proces
     hung = harness.enqueue("hold", "never", max_attempts=1)  # A real timeout failure is still logged.
     harness.wait_state(hung, "failed", seconds=60)
     worker.wait_for(lambda: f"Job {hung} " in worker.output, what="the failure is logged")
-    worker.wait_for(lambda: "Killed a child process because job" in worker.output, what="the kill is logged")
+    worker.wait_for(
+        lambda: "Replacing a child process because job" in worker.output, what="the kill is logged"
+    )
     assert f"Job {job} " not in worker.output
     assert harness.failures(job) == []
 

@@ -182,7 +182,7 @@ def test_child_over_memory_limit_is_replaced_after_its_job(harness: ProcessHarne
     leaky = harness.wait_state(harness.enqueue("leak", 250), "done", seconds=60)["result"]
     harness.wait(lambda: not is_running(leaky), "the child has exited", seconds=60)
     harness.wait(lambda: len(get_pool_children(worker)) == 2, "the child is replaced", seconds=60)
-    assert "Replacing a child process" in worker.output
+    assert "Replacing a child process:" in worker.output
     harness.wait_state(harness.enqueue("noop"), "done", seconds=60)
     worker.stop()
     assert worker.wait(60) == 0
