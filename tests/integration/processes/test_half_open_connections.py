@@ -43,6 +43,7 @@ def simulate_power_loss(proxy: Proxy, worker: Worker) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.threads  # Every slot is ready at once, so one claim takes all the jobs.
 def test_jobs_recover_after_power_loss_during_claim(isolated_harness: ProcessHarness, proxy: Proxy) -> None:
     """The COMMIT never arrives, so the rows stay locked until the server closes the connection."""
     victim = start_proxied_worker(

@@ -58,6 +58,7 @@ def test_threads_of_a_task_cannot_use_up_the_connection_pool(harness: ProcessHar
     assert harness.brief(job) == ("done", 1, 1)
 
 
+@pytest.mark.threads
 def test_job_runs_once_connection_pool_can_connect_again(harness: ProcessHarness) -> None:
     """The pool stays empty for a while after the server accepts connections again, because it backs off."""
     worker = harness.worker("--lease", "60", settings=SMALL_POOL)

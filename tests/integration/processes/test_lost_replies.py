@@ -53,6 +53,7 @@ def wait_until_idle(harness: ProcessHarness, worker: Worker) -> None:
 # Claims
 
 
+@pytest.mark.threads  # Every slot is ready at once, so one claim takes all the jobs.
 def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     harness: ProcessHarness, proxy: Proxy
 ) -> None:

@@ -59,7 +59,9 @@ CASES = [
 
 
 @pytest.mark.slow
-def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarness) -> None:
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarness, pool: str) -> None:
     for number, case in enumerate(CASES):
         case.job = 0
         if case.busy != "idle":
@@ -68,7 +70,7 @@ def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarn
         # The drain must last long enough for a second signal to interrupt it.
         timeout = "60" if len(case.signals) > 1 or case.busy in ("idle", "short") else "1"
         flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
-        case.worker = harness.worker(*flags, wait=False)
+        case.worker = harness.worker(*flags, "--pool", pool, "--concurrency", "2", wait=False)
     harness.wait_until_registered(*[case.worker for case in CASES])
     problems = [
         problem for number, case in enumerate(CASES) for problem in run_signal_case(harness, number, case)
@@ -155,7 +157,7 @@ def test_repeated_sigterm_does_not_abandon_running_jobs(harness: ProcessHarness,
 @pytest.mark.slow
 def test_repeated_sigterm_does_not_interrupt_exit_handlers(harness: ProcessHarness) -> None:
     job = harness.enqueue("tests.integration.processes.attempt_tasks.wait_at_exit")
-    with harness.child("runworker") as worker:
+    with harness.child("runworker", "--pool", "threads") as worker:
         harness.wait_state(job, "done")
         worker.send_signal(TERM)
         harness.wait_note("exiting")
@@ -195,6 +197,7 @@ def test_sigterm_during_claim_leaves_no_job_running(harness: ProcessHarness, rou
     rng = random.Random(seed)
     for _ in range(rounds):
         worker = harness.worker("--lease", "60", "--interval", "0.02")
+        harness.wait_state(harness.enqueue("noop"), "done")  # A worker claims only once a child is ready.
         job = harness.enqueue("noop")
         time.sleep(rng.uniform(0, 0.06))
         worker.send(TERM)
