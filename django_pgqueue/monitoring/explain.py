@@ -595,9 +595,7 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
     elif not records.can_view_events:
         unknown = _("showing the outcome of generation {generation} requires permission to view events")
     else:
-        unknown = _(
-            "generation {generation} has no recorded outcome (released before starting, or the record was pruned)"
-        )
+        unknown = _("generation {generation} was released before starting, unless its outcome was pruned")
     return _build_history_message(templates.get(attempt.outcome, unknown), generation=generation)
 
 

@@ -59,7 +59,7 @@ def test_error_is_shown_first_while_job_is_postponed(superuser_client: Client, t
     assert str(page.context["state_summary"][0]).startswith(ERROR)
     assert ERROR in unescape(get_page_text(page)) and ERROR not in page.content.decode()
     assert output.getvalue().splitlines()[1].startswith(ERROR)
-    assert "not recorded" not in output.getvalue() and "no recorded outcome" not in output.getvalue()
+    assert "not recorded" not in output.getvalue() and "was pruned" not in output.getvalue()
     assert ERROR in get_listed_summary(superuser_client)
 
 

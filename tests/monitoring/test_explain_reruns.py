@@ -99,7 +99,9 @@ def test_explanation_says_when_earlier_attempt_has_no_recorded_outcome() -> None
     job_id = new_job()
     consumer.release(claim_one())  # Releasing an unstarted job records no event.
     claim_one()
-    assert get_history_summary(job_id)[1].startswith("Claimed twice: generation 1 has no recorded outcome")
+    assert get_history_summary(job_id)[1].startswith(
+        "Claimed twice: generation 1 was released before starting"
+    )
 
 
 def test_many_attempts_are_summarized_with_last_outcome() -> None:
