@@ -93,19 +93,25 @@ def test_text_has_usable_width_on_phone_and_tablet(url: str, selector: str, chec
 def test_long_names_neither_break_mid_word_nor_widen_the_page(
     sample_incident: Incident, checker: PageChecker
 ) -> None:
-    path = "billing.subscriptions.tasks.nightly_usage_report"
+    path = "billing.subscriptions.tasks.refresh_currency_exchange_rates"
     for model in (Job, Failure, JobStats):
         model.objects.filter(task=SYNC).update(task=path)
-    Failure.objects.update(exception_class="django.db.backends.postgresql.OperationalError")
+    Failure.objects.update(exception_class="billing.gateways.exceptions.PaymentGatewayUnavailableError")
     LimitState.objects.create(key=path, concurrency=1)
     schedule = Schedule.objects.create(name=path, task=path, rule="0 3 * * *")
     pages = [f"job/{sample_incident.one_of_the_failed}/change/", f"schedule/{schedule.pk}/change/"]
-    for url in ("", "taskstats/", "schedule/", "limitstate/", "failure/", *pages):
+    for url in ("", "taskstats/", "schedule/", "limitstate/", "failure/", "failure/groups/", *pages):
         checker.open(f"/admin/django_pgqueue/{url}")
         for width in (390, 1440):
             checker.page.set_viewport_size({"width": width, "height": 800})
             assert checker.page.locator("#content").evaluate(FIND_BROKEN_WORDS_JS) == [], (url, width)
             assert checker.page.evaluate("document.documentElement.scrollWidth") <= width, url
+
+
+def test_failures_by_cause_fit_a_phone(sample_incident: Incident, checker: PageChecker) -> None:
+    checker.page.set_viewport_size({"width": 390, "height": 800})
+    checker.open("/admin/django_pgqueue/failure/groups/")
+    assert checker.page.locator(".pgqueue-scroll").evaluate("table => table.scrollWidth <= table.clientWidth")
 
 
 def test_dashboard_figures_have_equal_widths(sample_incident: Incident, checker: PageChecker) -> None:

@@ -136,7 +136,7 @@ def test_menu_entry_opens_dashboard_with_coloured_charts(sample_incident: Incide
     assert len(set(fills)) == 2 and "rgb(0, 0, 0)" not in fills
 
 
-def test_task_column_and_buttons_are_not_clipped_under_grappelli(
+def test_task_column_buttons_and_search_are_not_clipped_under_grappelli(
     sample_incident: Incident, checker: PageChecker, settings: Any
 ) -> None:
     pytest.importorskip("grappelli")
@@ -153,5 +153,9 @@ def test_task_column_and_buttons_are_not_clipped_under_grappelli(
             assert button.evaluate(
                 "button => button.offsetWidth > 40 && button.scrollWidth <= button.offsetWidth"
             )
+        checker.page.set_viewport_size({"width": 390, "height": 800})
+        checker.open("/admin/django_pgqueue/job/")
+        box = checker.page.locator("#search").bounding_box()
+        assert box is not None and 0 <= box["x"] < box["x"] + box["width"] <= 390
     finally:
         finders.get_finder.cache_clear()
