@@ -119,10 +119,12 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 
 @pytest.fixture(scope="session", autouse=True)
-def restore_sighup_handler() -> None:
-    """Restore the default SIGHUP handler. Under nohup, workers would otherwise inherit an ignored signal."""
+def restore_signal_handlers() -> None:
+    """Keep workers from inheriting an ignored signal, under nohup or in a background job."""
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def force_drop_database(creation: DatabaseCreation, name: str, verbosity: int) -> None:
