@@ -95,7 +95,8 @@ USE_ADMIN = """
     user.save()
     client.force_login(user)
     for page in ("", "job/", "job/2/change/"):
-        assert b"mysite.tasks.fail" in client.get(f"/admin/django_pgqueue/{page}").content, page
+        html = client.get(f"/admin/django_pgqueue/{page}").text
+        assert "mysite.tasks.fail" in html.replace("<wbr>", ""), page
     client.post("/admin/django_pgqueue/job/", {"action": "retry_jobs", "_selected_action": 2, "post": "yes"})
 """
 USE_EVERYTHING_ELSE = """
