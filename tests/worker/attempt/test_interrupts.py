@@ -37,8 +37,10 @@ from tests.worker.pools.harness import (
     _bodies,
     acall_with_grace,
     call,
+    call_with_grace,
     frequent_thread_switches,
     make_harness,
+    wait_for_timeout,
 )
 
 __all__ = ["frequent_thread_switches", "make_harness"]  # the fixtures
@@ -47,11 +49,6 @@ pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True, databa
 
 SLEEP = "SELECT pg_sleep(20)"
 SLEEPERS = "FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
-
-
-@task(timeout=TIMEOUT, timeout_grace=timedelta(minutes=5))
-def call_with_grace(index: int) -> None:
-    _bodies[index]()
 
 
 @task(timeout=TIMEOUT, timeout_grace=timedelta(0))
@@ -67,11 +64,6 @@ def worker_connections() -> Iterator[None]:
 
 def check() -> None:
     JobContext(task_result=None, claimed_job=CURRENT_JOB.get()).check()
-
-
-def wait_for_timeout() -> None:
-    while not CURRENT_JOB.get().is_stopped_by_timeout:
-        time.sleep(0.01)
 
 
 def execute(sql: str = "SELECT 1", using: str = "default") -> list[tuple]:
