@@ -185,7 +185,10 @@ def test_start_that_hangs_frees_its_slot_and_costs_no_attempt(harness: ProcessHa
     harness.wait_all_done(304)
     stop(worker)
     assert f"Job {ids[0]} ({TASKS}.mark): no reply from the database for 2 s" in worker.output
-    assert ("got no reply from the database. Starting" in worker.output) == (pool == "processes")
+    replaced = (
+        f"Replacing a child process because job {ids[0]} ({TASKS}.mark) got no reply from the database."
+    )
+    assert (replaced in worker.output) == (pool == "processes")
     assert_no_attempt_was_lost(harness, ids, ran=ids)
 
 
