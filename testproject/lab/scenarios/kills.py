@@ -53,17 +53,11 @@ def in_transaction(lab: ScenarioContext) -> None:
     "kill-single-attempts", "Workers are killed and paused during thousands of jobs: none starts twice"
 )
 def single_attempts(lab: ScenarioContext) -> None:
-    lab.enqueue("filler", SINGLE_ATTEMPT_JOBS, max_attempts=1, seconds=0)
     env = {"PGQUEUE_LAB_STARTS": "1"}
-
     # A dead worker starts nothing, so only a delayed start can show that the start is fenced.
-    proxy = lab.proxy()
-    trap = proxy.set_trap(sql_markers.START, at="before")
-    stale = lab.worker("stale", via=proxy.target, env=env)
-    lab.until("the start of a reserved job is intercepted", trap.caught.is_set)
-    stale.freeze()
-    lab.record.event(f"SIGSTOP to {stale.name}")
+    _delay_start(lab, env)
 
+    lab.enqueue("filler", SINGLE_ATTEMPT_JOBS, max_attempts=1, seconds=0)
     lost_reservations = 0
     for number in range(KILLS):
         victim = lab.worker(
@@ -84,11 +78,6 @@ def single_attempts(lab: ScenarioContext) -> None:
         )
     lab.worker("last", concurrency=SLOTS, env=env)
     lab.wait_for_all_jobs(within=timedelta(minutes=2))
-
-    trap.forward()
-    stale.thaw()
-    lab.record.event(f"SIGCONT to {stale.name}, whose start now reaches the server")
-    # The worker waits for its slot before it exits.
     lab.stop_workers()
 
     lab.check("the killed workers had reserved jobs", lost_reservations > 0, lost_reservations)
@@ -109,6 +98,27 @@ def single_attempts(lab: ScenarioContext) -> None:
     lab.check("each fault failed only a few jobs for each slot", failed <= 3 * SLOTS * (KILLS + 1), failed)
     lab.record.note(f"{failed} jobs failed, and {lost_reservations} reserved jobs ran on another worker.")
     invariants.check(lab)
+
+
+def _delay_start(lab: ScenarioContext, env: dict[str, str]) -> None:
+    """Hold back a paused worker's start until another worker has run the job."""
+    # Few jobs keep the pause short. After STUCK_SECONDS, the worker would release the job without awaiting the reply.
+    lab.enqueue("filler", 100, max_attempts=1, seconds=0)
+    proxy = lab.proxy()
+    trap = proxy.set_trap(sql_markers.START, at="before")
+    stale = lab.worker("stale", via=proxy.target, env=env)
+    lab.until("the start of a reserved job is intercepted", trap.caught.is_set)
+    stale.freeze()
+    lab.record.event(f"SIGSTOP to {stale.name}")
+
+    lab.worker("successor", env=env)
+    lab.wait_for_all_jobs()
+
+    trap.forward()
+    stale.thaw()
+    lab.record.event(f"SIGCONT to {stale.name}, whose start now reaches the server")
+    # The worker waits for its slot before it exits.
+    lab.stop_workers()
 
 
 def _kill(lab: ScenarioContext, process: Process) -> None:
