@@ -55,7 +55,7 @@ LIBRARIES = {
             Tuning(1, "--concurrency 8"),
             Tuning(2, "--pool threads --concurrency 4"),
         ),
-        remote=Tuning(2, "--concurrency 4"),
+        remote=Tuning(1, "--concurrency 8"),
         backlog=16_000,
     ),
     "celery": Library(
