@@ -118,7 +118,7 @@ def test_jobs_of_killed_worker_run_elsewhere(harness: ProcessHarness, pool: str)
 
 @both_pools
 def test_worker_that_was_paused_beyond_its_lease_starts_no_job(harness: ProcessHarness, pool: str) -> None:
-    stale, ids = reserve_jobs(harness, pool)
+    stale, ids = reserve_jobs(harness, pool, faults="keep-prefetched,patient")
     with block_next_start(harness, stale):
         harness.wait_all_done(301)
         stale.freeze()
@@ -137,7 +137,7 @@ def test_paused_worker_starts_no_job_while_its_heartbeat_reconnects(
     harness: ProcessHarness, pool: str
 ) -> None:
     """The heartbeat waits before it reconnects, so the slot usually notices the lost leases first."""
-    stale, ids = reserve_jobs(harness, pool)
+    stale, ids = reserve_jobs(harness, pool, faults="keep-prefetched,patient")
     with block_next_start(harness, stale):
         harness.wait_all_done(301)
         stale.freeze()
