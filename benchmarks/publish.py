@@ -104,8 +104,6 @@ def render_summary(results: Results) -> str:
 
 
 def render_five_queries(results: Results) -> str:
-    if "five-queries/pgqueue/tuned" not in results.samples:
-        return ""
     rows = [
         (
             library.title,
