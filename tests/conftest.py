@@ -21,6 +21,7 @@ from pytest_django import DjangoDbBlocker
 
 from django_pgqueue.db.connections import force_close_connection
 from django_pgqueue.jobs.lease import Lease
+from django_pgqueue.tasks.registry import discover_tasks
 from testproject import MANAGE
 from testproject.lab.processes import WorkerProcess
 from tests.support.databases import build_database_url, get_test_database_names, reserve_process_number
@@ -125,6 +126,12 @@ def restore_signal_handlers() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def import_task_modules() -> None:
+    """Import the project's tasks before a test overrides TASKS, because a failed import is never repeated."""
+    assert discover_tasks() == {}
 
 
 def force_drop_database(creation: DatabaseCreation, name: str, verbosity: int) -> None:
