@@ -19,7 +19,7 @@ from .workloads import measure_mixed_jobs, measure_workloads
 BENCHMARKS = {
     "workloads": measure_workloads,
     "mixed": measure_mixed_jobs,
-    "comparison": measure_comparison,  # This chooses the tuned options for the next two.
+    "comparison": measure_comparison,  # This chooses the tuned options for "pick-up".
     "five-queries": measure_five_queries,
     "pick-up": measure_pick_up,
     "celery": measure_celery,

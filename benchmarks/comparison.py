@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -66,11 +65,11 @@ def measure_comparison(bench: BenchmarkRun) -> None:
 
 
 def measure_five_queries(bench: BenchmarkRun) -> None:
-    """Measure the job with five queries, with each library's defaults and its fastest candidate for the ORM job."""
+    """Measure the job with five queries, with each library's defaults and candidates."""
     measurements = {
         get_case_name("five-queries", name, tuning): partial(measure_job, bench, name, tuning, "edit_note")
         for name, library in LIBRARIES.items()
-        for tuning in (DEFAULTS, find_fastest(bench.results, "orm", name, library.candidates))
+        for tuning in (DEFAULTS, *library.candidates)
     }
     with run_redis():
         bench.sample_rounds(measurements)
@@ -97,16 +96,12 @@ def get_case_name(job: str, library: str, tuning: Tuning) -> str:
     return f"{job}/{library}/{'defaults' if tuning == DEFAULTS else tuning.describe()}"
 
 
-def find_fastest(results: Results, job: str, library: str, tunings: Sequence[Tuning]) -> Tuning:
-    """Return the configuration with the highest median, or the first if the run has measured none."""
-    return max(
-        tunings, key=lambda tuning: median(results.samples.get(get_case_name(job, library, tuning), [0]))
-    )
-
-
 def choose_tuning(results: Results, job: str, library: str) -> Tuning:
-    """Return the configuration that counts as tuned, which is the defaults if they beat every candidate."""
-    return find_fastest(results, job, library, (*LIBRARIES[library].candidates, DEFAULTS))
+    """Return the fastest of a library's candidates and defaults, or its first candidate if none was measured."""
+    return max(
+        (*LIBRARIES[library].candidates, DEFAULTS),
+        key=lambda tuning: median(results.samples.get(get_case_name(job, library, tuning), [0])),
+    )
 
 
 def record_fastest(results: Results, job: str, *, fact: str) -> None:

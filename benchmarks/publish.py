@@ -178,14 +178,19 @@ def render_overhead(results: Results) -> str:
 
 def render_readme(results: Results) -> str:
     rate = round(results.median("orm/pgqueue/defaults"), -2)
-    pick_up = {name: results.median(f"latency/{name}/defaults/p50") for name in ("pgqueue", "celery")}
-    share = median(results.ratios("celery/celery-pgqueue/acks_late=False", "celery/celery/acks_late=False"))
+    pick_up = {name: results.median(f"latency/{name}/defaults/p50") for name in LIBRARIES}
+    shares = [
+        median(results.ratios(f"celery/celery-pgqueue/{name}", f"celery/celery/{name}"))
+        for name in CELERY_CASES
+        if name.startswith("acks_late=False")
+    ]
     cores = results.facts["CPU"].rpartition(", ")[2]
     return (
         f"On {cores}, one worker with default settings ran about {rate:,.0f} short jobs per second, so your tasks "
-        "will usually set the pace. Celery with Redis starts a job sooner "
-        f"({pick_up['celery']:.0f} ms against {pick_up['pgqueue']:.0f} ms), and very short Celery tasks run here at "
-        f"about {share:.0%} of their speed on Redis (with two children and persistent connections)."
+        f"will usually set the pace. An idle worker starts a job in {pick_up['pgqueue']:.0f} ms, against "
+        f"{pick_up['celery']:.0f} ms for Celery with Redis and {pick_up['pgqueuer']:.0f} ms for PgQueuer. "
+        f"Very short Celery tasks without `acks_late` run on this queue at {min(shares):.0%} to {max(shares):.0%} of "
+        "their speed on Redis (with two children and persistent connections)."
     )
 
 
