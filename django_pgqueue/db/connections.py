@@ -23,9 +23,10 @@ from ..log import log_extra, logger, reraise_interruption, suppress_errors
 from .driver import StaleStatementRetryCursor, cancel_running_query
 from .session_state import get_session
 from .sessions import (
+    LOST_PROCESS_KEY,
     OPTIONS_OVERRIDE,
-    STALE_PID_KEY,
-    get_broken_connection_pid,
+    ServerProcess,
+    get_lost_server_process,
     shut_down_socket,
     terminate_stale_db_session,
 )
@@ -199,20 +200,20 @@ def forget_connection(connection: BaseDatabaseWrapper) -> None:
     del connections[connection.alias]
 
 
-def force_close_connection(connection: BaseDatabaseWrapper) -> int | None:
+def force_close_connection(connection: BaseDatabaseWrapper) -> ServerProcess | None:
     """Close a database connection, even if it is broken or inside a transaction.
 
-    After a lost connection, the PostgreSQL server process may still be running. Return the PID of that
+    After a lost connection, the PostgreSQL server process may still be running. Return that
     process so that the caller can terminate it, or None if there is no such process.
     """
-    lost_pid = get_broken_connection_pid(connection) or connection.settings_dict.get(STALE_PID_KEY)
+    lost = get_lost_server_process(connection) or connection.settings_dict.get(LOST_PROCESS_KEY)
     if (session := get_session(connection)) is not None:
         session.is_lost = True
     with suppress_errors(Exception):
         connection.connection.close()  # Close this first, or a pool would reuse it in its current state.
     with suppress_errors(Exception):
         connection.close()
-    return lost_pid
+    return lost
 
 
 def connection_needs_replacement(connection: BaseDatabaseWrapper) -> bool:
@@ -292,10 +293,10 @@ def discard_connection(alias: str) -> None:
     therefore terminated when the new connection opens.
     """
     old = connections[alias]
-    lost_pid = force_close_connection(old)
+    lost = force_close_connection(old)
     fresh = connections[alias] = old.copy()
-    if lost_pid is not None:
-        fresh.settings_dict[STALE_PID_KEY] = lost_pid
+    if lost is not None:
+        fresh.settings_dict[LOST_PROCESS_KEY] = lost
     fresh.execute_wrappers = old.execute_wrappers
 
 
@@ -350,8 +351,8 @@ def use_connection(wrapper: BaseDatabaseWrapper) -> Iterator[None]:
 
 
 @contextmanager
-def replace_lost_connection(alias: str, pid: int) -> Iterator[None]:
-    """Run a block on a temporary connection, after terminating the PostgreSQL server process `pid` of a lost one.
+def replace_lost_connection(alias: str, lost: ServerProcess) -> Iterator[None]:
+    """Run a block on a temporary connection, after terminating the PostgreSQL server process of a lost one.
 
     Nothing sent on the lost connection can still commit, so the block can trust the rows that it reads.
     Connection errors propagate.
@@ -360,13 +361,8 @@ def replace_lost_connection(alias: str, pid: int) -> Iterator[None]:
     with use_temporary_connection(alias) as connection:
         connection.ensure_connection()
         with connection.wrap_database_errors:
-            terminate_stale_db_session(connection, pid)
+            terminate_stale_db_session(connection, lost)
         yield
-
-
-def get_backend_pid(alias: str) -> int:
-    """Return the ID of the PostgreSQL server process for this thread's connection."""
-    return int(connections[alias].connection.info.backend_pid)
 
 
 # Long enough for PostgreSQL's internal locks, which are held for microseconds.

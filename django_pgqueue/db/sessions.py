@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 import psycopg
@@ -39,9 +39,16 @@ CLIENT_CHECK_INTERVAL = timedelta(seconds=2)
 KEEPALIVE_PROBES = 3
 
 
-# The `settings_dict` key for the backend PID of a lost connection, which the next connection terminates.
-STALE_PID_KEY = "PGQUEUE_PREDECESSOR"
-_BACKEND_PIDS: WeakKeyDictionary[RawConnection, int] = WeakKeyDictionary()
+class ServerProcess(NamedTuple):
+    """Identifies the PostgreSQL backend of a connection. After a restart, a newer backend can have the same PID."""
+
+    pid: int
+    seen_at: float | None = None  # When the worker set up the session, as Unix time on the server's clock.
+
+
+# The `settings_dict` key for the `ServerProcess` of a lost connection, which the next connection terminates.
+LOST_PROCESS_KEY = "PGQUEUE_PREDECESSOR"
+_SERVER_PROCESSES: WeakKeyDictionary[RawConnection, ServerProcess] = WeakKeyDictionary()
 # The tracker of the current job thread or async job. New connections are added to it.
 CURRENT_TRACKER: ContextVar[ConnectionTracker | None] = ContextVar("django_pgqueue_sessions", default=None)
 
@@ -82,10 +89,8 @@ def configure_worker_connections(*, lease: timedelta, name: str, slots: int = 1)
             applied = apply_session_settings(raw, named_settings)
             enable_stale_statement_retry(raw)
             watch_session(connection, applied)
-            if applied is not None:
-                _BACKEND_PIDS[raw] = raw.info.backend_pid
-        if STALE_PID_KEY in connection.settings_dict and raw in _BACKEND_PIDS:
-            terminate_stale_db_session(connection, connection.settings_dict.pop(STALE_PID_KEY))
+        if LOST_PROCESS_KEY in connection.settings_dict and raw in _SERVER_PROCESSES:
+            terminate_stale_db_session(connection, connection.settings_dict.pop(LOST_PROCESS_KEY))
 
     connection_created.connect(on_connection_created, weak=False)
     OPTIONS_OVERRIDE.enable(slots)
@@ -161,7 +166,8 @@ def set_idle_timeouts(connection: BaseDatabaseWrapper, lease: timedelta) -> None
 # The PID check makes this a no-op behind a pooler, where the backend is shared with other clients. A pooler
 # reports a PID at connection time that differs from the backend's.
 _SET_CONFIG = """
-    SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
+    SELECT extract(epoch FROM statement_timestamp())::float8, set_config(name, value, false)
+    FROM unnest(%s::text[], %s::text[]) AS asked (name, value)
     WHERE pg_backend_pid() = %s
 """
 
@@ -172,7 +178,9 @@ def _set_session_parameters(raw: RawConnection, settings: Mapping[str, str]) -> 
         cursor.execute(
             _SET_CONFIG, [list(settings), list(settings.values()), raw.info.backend_pid], prepare=False
         )
-        return bool(cursor.fetchall())
+        if rows := cursor.fetchall():  # The same round trip identifies the backend of a direct connection.
+            _SERVER_PROCESSES.setdefault(raw, ServerProcess(raw.info.backend_pid, rows[0][0]))
+        return bool(rows)
 
 
 class ConnectionTracker:
@@ -214,11 +222,11 @@ class ConnectionTracker:
         with self._lock:
             raws = [connection.connection for connection in self._opened]
         open_connections = [raw for raw in raws if raw is not None and not raw.closed]
-        pids = [_BACKEND_PIDS[raw] for raw in open_connections if raw in _BACKEND_PIDS]
+        pids = [_SERVER_PROCESSES[raw].pid for raw in open_connections if raw in _SERVER_PROCESSES]
         names = [
             raw.info.parameter_status("application_name")
             for raw in open_connections
-            if raw not in _BACKEND_PIDS
+            if raw not in _SERVER_PROCESSES
         ]
         return pids, [name for name in names if name]
 
@@ -269,10 +277,16 @@ class ConnectionTracker:
                 pool.putconn(raw)
 
 
-def get_broken_connection_pid(connection: BaseDatabaseWrapper) -> int | None:
-    """Return the backend PID of a broken connection, or None if it is not broken or its PID is unknown."""
+def get_server_process(connection: BaseDatabaseWrapper) -> ServerProcess:
+    """Return the backend of an open connection, without a query."""
+    raw: RawConnection = connection.connection
+    return _SERVER_PROCESSES.get(raw) or ServerProcess(raw.info.backend_pid)
+
+
+def get_lost_server_process(connection: BaseDatabaseWrapper) -> ServerProcess | None:
+    """Return the backend of a broken connection, or None if it is not broken or its backend is unknown."""
     raw: RawConnection | None = connection.connection
-    return _BACKEND_PIDS.get(raw) if raw is not None and raw.broken else None
+    return _SERVER_PROCESSES.get(raw) if raw is not None and raw.broken else None
 
 
 def shut_down_socket(connection: BaseDatabaseWrapper) -> None:
@@ -292,16 +306,18 @@ _TERMINATE_BACKEND = f"""
                 WHEN pg_terminate_backend(pid, %s) THEN 'ended' ELSE 'stays' END
     FROM pg_stat_activity
     WHERE pid = %s AND application_name = current_setting('application_name') AND pg_backend_pid() = %s
-      AND pid <> pg_backend_pid()
+      AND pid <> pg_backend_pid() AND (backend_start > to_timestamp(%s)) IS NOT TRUE
     {OWN_STATEMENT}
 """
 
 
-def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, timeout: float = 5.0) -> None:
-    """Terminate the backend `pid` of a lost connection, and wait up to `timeout` seconds for it to exit.
+def terminate_stale_db_session(
+    connection: BaseDatabaseWrapper, lost: ServerProcess, *, timeout: float = 5.0
+) -> None:
+    """Terminate the backend of a lost connection, and wait up to `timeout` seconds for it to exit.
 
     Until it exits, the backend may hold row locks or still commit. This does nothing behind a pooler, if the
-    backend has exited, or if the PID now belongs to another client.
+    backend has exited, or if the PID now belongs to a newer backend.
 
     Raises:
         psycopg.OperationalError: If the backend's commit is waiting for a synchronous standby.
@@ -309,9 +325,8 @@ def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, tim
     raw: RawConnection = connection.connection
     try:
         with raw.cursor() as cursor:
-            row = cursor.execute(
-                _TERMINATE_BACKEND, [int(timeout * 1000), pid, raw.info.backend_pid], prepare=False
-            ).fetchone()
+            params = [int(timeout * 1000), lost.pid, raw.info.backend_pid, lost.seen_at]
+            row = cursor.execute(_TERMINATE_BACKEND, params, prepare=False).fetchone()
     except psycopg.errors.InsufficientPrivilege as error:
         logger.info(
             "A database connection was lost, and its PostgreSQL server process could not be terminated: %s",
@@ -325,7 +340,7 @@ def terminate_stale_db_session(connection: BaseDatabaseWrapper, pid: int, *, tim
         logger.warning(
             "A database connection was lost, and its PostgreSQL server process (PID %s) did not terminate. "
             "The process may still hold row locks.",
-            pid,
+            lost.pid,
             extra=log_extra("stale_connection"),
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from unittest import mock
 
@@ -15,7 +16,6 @@ from django.db import OperationalError, connection, connections
 from django_pgqueue.db import sessions
 from django_pgqueue.db.connections import (
     configure_thread_connections,
-    get_backend_pid,
     replace_lost_connection,
 )
 from django_pgqueue.db.errors import is_transient_error
@@ -23,8 +23,10 @@ from django_pgqueue.db.sessions import (
     CURRENT_TRACKER,
     KEEPALIVE_OPTIONS,
     ConnectionTracker,
+    ServerProcess,
     configure_worker_connections,
     get_keepalive_settings,
+    get_server_process,
     get_unresponsive_worker_timeout,
     terminate_stale_db_session,
 )
@@ -133,7 +135,7 @@ def get_service_settings(service: ServiceThread) -> dict[str, str]:
             service.run_with_connection(
                 lambda: values.update(
                     {name: get_setting(name) for name in (IDLE_TIMEOUT, "idle_session_timeout")},
-                    pid=str(get_backend_pid("default")),
+                    pid=str(get_server_process(connection).pid),
                 )
             )
             is None
@@ -219,39 +221,56 @@ def test_old_database_session_cannot_commit_after_being_terminated() -> None:
         cursor.execute("SET application_name = 'the same'")
         pid = before.info.backend_pid
         assert is_alive(pid)
-        terminate_stale_db_session(connection, pid)
+        terminate_stale_db_session(connection, ServerProcess(pid))
         assert not is_alive(pid)
         with pytest.raises(psycopg.OperationalError):
             before.commit()
-        terminate_stale_db_session(connection, pid)  # it is gone: nothing to do
+        terminate_stale_db_session(connection, ServerProcess(pid))  # it is gone: nothing to do
 
 
 def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
     connection.ensure_connection()
     with open_connection("somebody else") as other:
-        terminate_stale_db_session(connection, other.info.backend_pid)
+        terminate_stale_db_session(connection, ServerProcess(other.info.backend_pid))
         assert is_alive(other.info.backend_pid)
+
+
+@pytest.mark.essential
+@pytest.mark.compat
+def test_newer_session_of_the_same_worker_with_reused_pid_is_not_terminated() -> None:
+    name = "pgqueue w job"
+    with configure_worker_connections(lease=LEASE, name=name), closing(connection.copy()) as old:
+        old.ensure_connection()
+        lost = get_server_process(old)
+        connection.ensure_connection()
+        with open_connection(name) as other_slot:
+            terminate_stale_db_session(connection, lost._replace(pid=other_slot.info.backend_pid))
+            assert is_alive(other_slot.info.backend_pid)
+        terminate_stale_db_session(connection, lost)
+        assert not is_alive(lost.pid)
 
 
 def test_new_database_session_with_reused_pid_does_not_terminate_itself() -> None:
     """A restarted container hands out the same PIDs again."""
     connection.ensure_connection()
     pid = connection.connection.info.backend_pid
-    terminate_stale_db_session(connection, pid)
+    terminate_stale_db_session(connection, ServerProcess(pid))
     assert is_alive(pid)
 
 
 def test_database_session_waiting_for_replication_is_not_terminated() -> None:
     """Terminating the backend would make its commit visible before the standby acknowledges it."""
     with mock.patch.object(
-        sessions, "_TERMINATE_BACKEND", "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int) AS given"
+        sessions,
+        "_TERMINATE_BACKEND",
+        "SELECT 'waits' FROM (SELECT %s::int, %s::int, %s::int, %s::int) AS given",
     ):
         connection.ensure_connection()
         with pytest.raises(psycopg.OperationalError, match="synchronous standby"):
-            terminate_stale_db_session(connection, 1)
+            terminate_stale_db_session(connection, ServerProcess(1))
         with (
             pytest.raises(OperationalError, match="synchronous standby"),
-            replace_lost_connection("default", 1),
+            replace_lost_connection("default", ServerProcess(1)),
         ):
             pass
 
