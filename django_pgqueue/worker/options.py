@@ -59,7 +59,7 @@ class WorkerSettings:
     prefetch: int = constants.PREFETCH.default
     pool: PoolKind = PoolKind.THREADS
     preload: bool = False  # Whether the process pool forks its children instead of spawning them.
-    fork_obstacle: str | None = None  # The thread or socket because of which `preload` is off, if any.
+    fork_obstacle: str | None = None  # The thread, socket or file because of which `preload` is off, if any.
     lease: timedelta = constants.LEASE.default
     interval: timedelta = constants.POLL_INTERVAL.default
     shutdown_timeout: timedelta | None = constants.SHUTDOWN_TIMEOUT.default  # None waits for every job.

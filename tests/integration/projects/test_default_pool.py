@@ -131,13 +131,15 @@ def test_children_are_forked_despite_resources_that_they_cannot_misuse(site: Pro
     result, output = run_probe(
         site,
         """
-        import atexit, socket
+        import atexit, logging, socket
 
         from django.core.cache import cache
         from django.db import connection
 
         connection.ensure_connection()
         cache.get("")
+        audit_log, entropy = open("audit.log", "a"), open("/dev/urandom", "rb")
+        logging.getLogger("mysite").addHandler(logging.FileHandler("mysite.log", "w+"))
         listener = socket.create_server(("127.0.0.1", 0))
         statsd = socket.socket(type=socket.SOCK_DGRAM)
         statsd.connect(("127.0.0.1", 8125))
@@ -169,6 +171,16 @@ START_THREAD = """
     import threading
     threading.Thread(target=threading.Event().wait, name="log-listener", daemon=True).start()
 """
+START_NATIVE_THREAD = """
+    import ctypes
+    libc, thread, semaphore = ctypes.CDLL(None), ctypes.c_ulong(), ctypes.create_string_buffer(128)
+    libc.sem_init(semaphore, 0, 0)
+    libc.pthread_create(ctypes.byref(thread), None, libc.sem_wait, semaphore)
+    libc.pthread_setname_np(thread, b"sender")
+"""
+STOP_THREAD_FOR_FORK = f"""{START_NATIVE_THREAD}
+    os.register_at_fork(before=lambda: libc.sem_post(semaphore))
+"""
 
 
 @linux_only
@@ -184,15 +196,100 @@ START_THREAD = """
             "import asyncio; loop = asyncio.new_event_loop()",
             "a socket pair is open, such as that of an asyncio event loop",
         ),
+        (START_NATIVE_THREAD, "a library's native thread 'sender' is running"),
+        ("table = open('manage.py')", "the file '{folder}/manage.py' is open"),
+        ("table = open('manage.py', 'a+')", "the file '{folder}/manage.py' is open"),
     ],
-    ids=["thread", "connection", "event loop"],
+    ids=["thread", "connection", "event loop", "native thread", "file", "file for reading and appending"],
 )
-def test_children_are_spawned_if_the_import_leaves_a_thread_or_a_connection(
+def test_children_are_spawned_if_the_import_leaves_a_thread_a_connection_or_a_file(
     site: Project, port: int, source: str, finding: str
 ) -> None:
     result, output = run_probe(site, source.format(port=port))
     assert result == "spawned"
-    assert f"uses more memory, because after the project's import {finding.format(port=port)}" in output
+    finding = finding.format(port=port, folder=site.folder)
+    assert f"uses more memory, because after the project's import {finding}" in output
+    assert "runs ready() again" in output and "worker_started" in output and "--preload" not in output
+
+
+@linux_only
+@pytest.mark.compat
+@pytest.mark.parametrize(
+    "source",
+    [
+        STOP_THREAD_FOR_FORK,
+        f"{STOP_THREAD_FOR_FORK}    import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)",
+        START_NATIVE_THREAD.replace("sender", "jemalloc_bg_thd"),
+    ],
+    ids=["stops for a fork", "SIGCHLD is ignored", "jemalloc"],
+)
+def test_children_are_forked_despite_a_harmless_native_thread(site: Project, source: str) -> None:
+    assert run_probe(site, source)[0] == "forked"
+
+
+@linux_only
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "def fail(): raise BlockingIOError\n    os.fork = fail",
+        "os.register_at_fork(after_in_child=lambda: os._exit(1))",
+        "os.register_at_fork(after_in_child=lambda: libc.sleep(300))",
+        pytest.param("os.register_at_fork(before=lambda: libc.sleep(300))", marks=pytest.mark.nightly),
+    ],
+    ids=["fails", "child crashes", "child hangs", "parent hangs"],
+)
+def test_children_are_spawned_if_the_trial_fork_does_not_work(site: Project, fault: str) -> None:
+    result, output = run_probe(site, f"{STOP_THREAD_FOR_FORK}    {fault}")
+    assert result == "spawned"
+    assert "a trial fork failed or hung" in output
+
+
+@linux_only
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("fault", ["raise BaseException", "time.sleep(300)"])
+def test_worker_starts_if_ddtrace_cannot_recover_from_the_fork(site: Project, fault: str) -> None:
+    source = f"""
+        import sys, time, types
+
+        def flush():
+            print("Flushing.")
+            {fault}
+
+        tracer = types.SimpleNamespace(flush=flush)
+        sys.modules["ddtrace"] = sys.modules["ddtrace.trace"] = types.SimpleNamespace(tracer=tracer)
+    """
+    result, output = run_probe(site, source)
+    assert result == "forked" and "Flushing." in output
+
+
+@pytest.mark.parametrize("flags", [[], ["--no-preload"]])
+def test_crash_in_a_c_library_prints_the_stack_of_the_task(site: Project, flags: list[str]) -> None:
+    site.append("mysite/tasks.py", "import ctypes\n@task\ndef resize(): ctypes.string_at(0)\n")
+    enqueue(site, "resize")
+    assert re.search(r'tasks.py", line \d+ in resize', site.manage("runworker", "--batch", "-c1", *flags))
+
+
+def test_memory_is_not_blamed_if_the_worker_has_killed_the_child(site: Project) -> None:
+    site.append(
+        "mysite/tasks.py",
+        """
+        import gc, socket, time
+
+        from django_pgqueue.worker.pools.ipc import MessageChannel
+
+        @task
+        def hang_up():
+            (channel,) = [each for each in gc.get_objects() if type(each) is MessageChannel]
+            channel._socket.shutdown(socket.SHUT_WR)
+            time.sleep(60)
+
+        gc.freeze = gc.unfreeze
+        """,
+    )
+    enqueue(site, "hang_up")
+    site.manage("runworker", "--batch", "-c1")
+    ((message,),) = site.sql("SELECT message FROM django_pgqueue_failure")
+    assert message == "the process that ran the job was killed by SIGKILL"
 
 
 @linux_only
@@ -205,8 +302,7 @@ def test_preload_flags_override_the_choice(site: Project, source: str, flag: str
     assert "uses more memory" not in output
 
 
-@linux_only
-def test_celery_project_forks_despite_a_thread(site: Project) -> None:
+def add_celery(site: Project) -> None:
     site.append(
         "mysite/settings.py",
         """
@@ -225,6 +321,11 @@ def test_celery_project_forks_despite_a_thread(site: Project) -> None:
         celery_app.config_from_object("django.conf:settings", namespace="CELERY")
         """,
     )
+
+
+@linux_only
+def test_celery_project_forks_despite_a_thread(site: Project) -> None:
+    add_celery(site)
     assert run_probe(site, START_THREAD)[0] == "forked"
 
 

@@ -410,7 +410,9 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
                         return error.code, error.read().decode()
 
             error = next(line for line in worker.stdout if "A child process ended with exit code 1" in line)
-            assert "CHILD_INITIALIZER" in error
+            assert all(
+                remedy in error for remedy in ("worker_started", "--pool threads", "CHILD_INITIALIZER")
+            )
             assert probe() == (503, "the worker has no thread or child process that can run jobs\n")
             (site.folder / "fixed").touch()
             until(lambda: probe()[0] == 200, "the worker is ready")

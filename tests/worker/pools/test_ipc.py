@@ -193,7 +193,7 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
     job = enqueue(harness, "complete_and_die")
     harness.wait_state(job, "done")
-    worker.wait_for(lambda: "ended with exit code -9" in worker.output, what="the parent has noticed")
+    worker.wait_for(lambda: "was killed by SIGKILL" in worker.output, what="the parent has noticed")
     harness.wait_state(enqueue(harness, "add", 1, 2), "done")
     stop_and_assert_no_children(harness, worker)  # Flush any pending writes.
     assert harness.brief(job) == ("done", 1, 1)

@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
 
 CRASH_EXIT_CODES = {
     "exit": "exit code 7",
-    "kill": "exit code -9",
-    "segfault": "exit code -11",
-    "terminate": "exit code -15",
+    "kill": "was killed by SIGKILL, which often means that the system ran out of memory",
+    "segfault": "was killed by SIGSEGV",
+    "terminate": "was killed by SIGTERM",
 }
 
 
@@ -67,7 +67,9 @@ def test_killed_idle_child_is_replaced_without_job_failures(harness: ProcessHarn
     before = {child.pid for child in get_pool_children(worker)}
     for pid in before:
         os.kill(pid, signal.SIGKILL)
-    worker.wait_for(lambda: worker.output.count("A child process ended") == 2, what="the parent has noticed")
+    worker.wait_for(
+        lambda: worker.output.count("A child process was killed") == 2, what="the parent has noticed"
+    )
     job = enqueue(harness, "add", 1, 2)
     harness.wait_state(job, "done")
     assert harness.job(job)["attempts"] == 1
@@ -171,7 +173,7 @@ def test_child_is_replaced_after_max_tasks_per_child(harness: ProcessHarness) ->
     ran_in = Counter(harness.wait_state(job, "done", seconds=60)["result"] for job in jobs)
     assert max(ran_in.values()) <= 2
     assert [harness.brief(job)[2] for job in jobs] == [1] * 6
-    assert "ended with exit code" not in worker.output
+    assert "Starting a replacement" not in worker.output
     worker.stop()
     assert worker.wait(60) == 0
 

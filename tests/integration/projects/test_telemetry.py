@@ -1,0 +1,84 @@
+"""A child that is killed after a timeout or a cancellation first sends its buffered telemetry, if there is time."""
+
+import re
+
+import pytest
+
+from .project import Project
+from .test_default_pool import enqueue, site
+
+__all__ = ["site"]  # The fixture.
+
+pytestmark = pytest.mark.slow
+
+TASKS = """
+    import asyncio, ctypes, logging, os, threading, time
+
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+
+    from django_pgqueue import PgQueueInstrumentor, operations
+
+    exporter = ConsoleSpanExporter(formatter=lambda span: f"Exported {dict(span.attributes)}\\n")
+    provider = TracerProvider()
+    provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=600_000))
+    trace.set_tracer_provider(provider)
+    PgQueueInstrumentor().instrument()
+
+    @task(timeout=timedelta(seconds=1))
+    def time_out():
+        logging.getLogger(__name__).warning("Halfway there.")
+        time.sleep(60)
+
+    @task(timeout=timedelta(seconds=1))
+    async def atime_out():
+        await asyncio.sleep(60)
+
+    @task(takes_context=True)
+    def get_cancelled(context):
+        operations.cancel(context.job_id)
+        time.sleep(60)
+"""
+
+
+@pytest.mark.parametrize("task", ["time_out", "atime_out", "get_cancelled"])
+def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(site: Project, task: str) -> None:
+    site.append("mysite/tasks.py", TASKS)
+    enqueue(site, "succeed", task)
+    output = site.manage("runworker", "--batch", "-c1")
+
+    spans = re.findall(r"Exported .*mysite\.tasks\.(\w+)", output)
+    assert spans == ["succeed", task]
+
+
+def test_flush_that_hangs_costs_neither_the_stored_error_nor_another_flush(site: Project) -> None:
+    site.append("mysite/tasks.py", TASKS)
+    site.append("mysite/tasks.py", "import sentry_sdk\nsentry_sdk.flush = threading.Event().wait\n")
+    enqueue(site, "time_out")
+
+    assert "Exported" in site.manage("runworker", "--batch", "-c1")
+    ((traceback, log),) = site.sql("SELECT traceback, log FROM django_pgqueue_failure")
+    assert "time.sleep(60)" in traceback and "Halfway there." in log
+
+
+def test_flush_is_skipped_if_the_task_has_held_the_gil_for_much_of_its_grace_period(site: Project) -> None:
+    site.append("mysite/tasks.py", TASKS)
+    site.append(
+        "mysite/tasks.py",
+        """
+        from django_pgqueue.worker.pools import child
+
+        child.REPORT_SECONDS = 59  # Only the first second of the grace period is early enough.
+
+        @task(timeout=timedelta(seconds=1), timeout_grace=timedelta(seconds=60))
+        def hold_gil():
+            ctypes.PyDLL(None).sleep(5)
+            while True:
+                time.sleep(0.05)
+        """,
+    )
+    enqueue(site, "hold_gil")
+
+    assert "Exported" not in site.manage("runworker", "--batch", "-c1")
+    assert "in hold_gil" in site.sql("SELECT traceback FROM django_pgqueue_failure")[0][0]
