@@ -1,0 +1,339 @@
+"""Real workers beside the libraries that production projects run. `tox -e libraries` installs those and runs this file.
+
+Every worker replaces its children, and every library talks only to a stub on the loopback interface.
+"""
+
+import gzip
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import brotli
+import msgpack
+import pytest
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+from tests.integration.projects.project import Project
+from tests.integration.projects.test_default_pool import PROBE, add_celery, enqueue
+
+JOBS = 12
+ENVIRONMENT = {
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "DD_CRASHTRACKING_ENABLED": "false",
+    "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
+    "DD_TRACE_API_VERSION": "v0.4",
+    "OMP_NUM_THREADS": "2",  # With one core, these libraries would start no threads.
+    "OPENBLAS_NUM_THREADS": "2",
+}
+DDTRACE_RUN = str(Path(sys.executable).with_name("ddtrace-run"))
+
+
+class Collector(ThreadingHTTPServer):
+    """Stands in for Datadog's agent, an OpenTelemetry collector and Sentry, and keeps what they would receive."""
+
+    request_queue_size = 100
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), CollectorHandler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.requests: list[tuple[str, bytes]] = []
+
+    def get_bodies(self, path: str) -> list[bytes]:
+        return [body for each, body in self.requests if each == path]
+
+    def count_datadog_spans(self) -> Counter[str]:
+        traces = [trace for body in self.get_bodies("/v0.4/traces") for trace in msgpack.unpackb(body)]
+        return Counter(span["name"] for trace in traces for span in trace)
+
+    def count_opentelemetry_spans(self) -> int:
+        requests = map(ExportTraceServiceRequest.FromString, self.get_bodies("/v1/traces"))
+        resources = [resource for request in requests for resource in request.resource_spans]
+        return sum(len(scope.spans) for resource in resources for scope in resource.scope_spans)
+
+    def count_sentry_messages(self) -> Counter[str]:
+        lines = [line for body in self.get_bodies("/api/1/envelope/") for line in body.splitlines()]
+        return Counter(json.loads(line).get("message") for line in lines)
+
+
+class CollectorHandler(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.headers["Content-Encoding"] == "gzip":
+            body = gzip.decompress(body)
+        elif self.headers["Content-Encoding"] == "br":
+            body = brotli.decompress(body)
+        self.server.requests.append((self.path, body))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"" if self.path == "/v1/traces" else b"{}")
+
+    do_GET = do_PUT = do_POST
+
+    def log_message(self, *args: object) -> None:
+        pass
+
+
+@pytest.fixture
+def collector() -> Iterator[Collector]:
+    with Collector() as server:
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def site(tmp_path: Path, scratch: str, collector: Collector, monkeypatch: pytest.MonkeyPatch) -> Project:
+    for name in [name for name in os.environ if name.startswith(("DD_", "OTEL_", "SENTRY_"))]:
+        monkeypatch.delenv(name)
+    for name, value in ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("DD_TRACE_AGENT_URL", f"http://{collector.address}")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{collector.address}")
+    monkeypatch.setenv("SENTRY_DSN", f"http://key@{collector.address}/1")
+    monkeypatch.setenv(
+        "MPLCONFIGDIR", str(tmp_path / "matplotlib")
+    )  # As in a new container, there is no font cache.
+    project = Project(tmp_path, scratch)
+    project.manage("migrate", "django_pgqueue")
+    project.append("mysite/tasks.py", PROBE)
+    return project
+
+
+def run_worker(site: Project, *flags: str, wrapper: tuple[str, ...] = ()) -> str:
+    """Run all jobs. Return whether the children were "forked" or "spawned", on which a job and the banner agree."""
+    enqueue(site, "probe")
+    command = [*wrapper, sys.executable, "manage.py", "runworker", "--batch", "-c4", *flags]
+    banner = subprocess.check_output(command, cwd=site.folder, env=site.environment, text=True, timeout=90)
+    sys.stdout.write(banner)
+    method = get_results(site, "probe")[-1]
+    assert ("(preloaded)" in banner) == (method == "forked")
+    return method
+
+
+def get_results(site: Project, task: str) -> list[object]:
+    done = f"SELECT result FROM django_pgqueue_job WHERE state = 'done' AND task LIKE '%.{task}' ORDER BY id"
+    return [result for (result,) in site.sql(done)]
+
+
+def run_work(site: Project, source: str) -> tuple[str, list[object]]:
+    """Run the `work` task in `source` JOBS times. Return how the children were started, and the results."""
+    site.append("mysite/tasks.py", source)
+    enqueue(site, *["work"] * JOBS)
+    return run_worker(site, "--max-tasks-per-child=2"), get_results(site, "work")
+
+
+def test_celery_tasks_run_under_ddtrace_and_their_traces_arrive(site: Project, collector: Collector) -> None:
+    add_celery(site)
+    site.append("mysite/settings.py", "CELERY_WORKER_MAX_TASKS_PER_CHILD = 2\n")
+    site.append("mysite/tasks.py", "from . import celery_app\n@celery_app.task\ndef work(): pass\n")
+    site.shell("from mysite.tasks import work\nfor _ in range(40): work.delay()")
+
+    assert run_worker(site, wrapper=(DDTRACE_RUN,)) == "forked"
+    assert len(get_results(site, "work")) == 40
+    assert collector.count_datadog_spans()["celery.run"] == 40
+
+
+start_methods = pytest.mark.parametrize(("flags", "method"), [([], "spawned"), (["--preload"], "forked")])
+
+
+def enqueue_successes_and_timeouts(site: Project) -> None:
+    """Enqueue 40 jobs that succeed and then four that time out. Each calls `report()` as it ends."""
+    site.append(
+        "mysite/tasks.py",
+        """
+        import time
+
+        @task
+        def work():
+            report()
+
+        @task(timeout=timedelta(seconds=1))
+        def hang():
+            try:
+                time.sleep(60)
+            finally:
+                report()
+        """,
+    )
+    enqueue(site, *["work"] * 40, *["hang"] * 4)
+
+
+def assert_outcomes_are_stored(site: Project) -> None:
+    assert len(get_results(site, "work")) == 40
+    failures = site.sql("SELECT kind, traceback LIKE '%time.sleep(60)%' FROM django_pgqueue_failure")
+    assert failures == [("timeout", True)] * 4
+
+
+@start_methods
+def test_datadog_spans_survive_timeouts(
+    site: Project, collector: Collector, flags: list[str], method: str
+) -> None:
+    site.append(
+        "mysite/tasks.py", "from ddtrace.trace import tracer\ndef report(): tracer.trace('work').finish()\n"
+    )
+    enqueue_successes_and_timeouts(site)
+
+    assert run_worker(site, *flags, wrapper=(DDTRACE_RUN,)) == method
+    assert_outcomes_are_stored(site)
+    assert collector.count_datadog_spans()["work"] == 44
+
+
+OPENTELEMETRY = """
+    from opentelemetry import trace
+    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+    from django_pgqueue import PgQueueInstrumentor
+
+    provider = TracerProvider()
+    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    trace.set_tracer_provider(provider)
+    PgQueueInstrumentor().instrument()
+"""
+SENTRY = """
+    import sentry_sdk
+
+    sentry_sdk.init()
+
+    def report():
+        sentry_sdk.capture_message("work")
+"""
+
+
+@start_methods
+def test_opentelemetry_spans_survive_timeouts(
+    site: Project, collector: Collector, flags: list[str], method: str
+) -> None:
+    site.append("mysite/settings.py", OPENTELEMETRY)
+    site.append("mysite/tasks.py", "def report(): pass\n")
+    enqueue_successes_and_timeouts(site)
+
+    assert run_worker(site, *flags) == method
+    assert_outcomes_are_stored(site)
+    assert collector.count_opentelemetry_spans() == 45  # One is the probe's.
+
+
+def test_sentry_events_survive_timeouts(site: Project, collector: Collector) -> None:
+    site.append("mysite/tasks.py", SENTRY)
+    enqueue_successes_and_timeouts(site)
+
+    assert run_worker(site) == "forked"
+    assert_outcomes_are_stored(site)
+    assert collector.count_sentry_messages()["work"] == 44
+
+
+def test_silent_collector_costs_no_job_its_error(site: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.append("mysite/settings.py", OPENTELEMETRY)
+    site.append("mysite/tasks.py", "def report(): pass\n")
+    enqueue_successes_and_timeouts(site)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        assert run_worker(site) == "spawned"
+    assert_outcomes_are_stored(site)
+
+
+def test_kafka_messages_arrive_if_the_broker_was_unreachable_at_startup(site: Project) -> None:
+    cluster = Producer({"test.mock.num.brokers": 1})
+    (broker,) = cluster.list_topics("orders", timeout=30).brokers.values()
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        port = unused.getsockname()[1]
+    source = f"""
+        import socket, socketserver, threading
+
+        from confluent_kafka import Producer
+        from django.dispatch import receiver
+
+        from django_pgqueue.signals import worker_started
+
+        producer = Producer({{"bootstrap.servers": "127.0.0.1:{port}", "enable.metrics.push": False}})
+
+        @task
+        def work():
+            producer.produce("orders", b"paid", partition=0)
+            return producer.flush(10)  # The number of unsent messages.
+
+        def copy(source, target):
+            while data := source.recv(65536):
+                target.sendall(data)
+
+        def forward(client, *args):
+            broker = socket.create_connection(("127.0.0.1", {broker.port}))
+            threading.Thread(target=copy, args=(broker, client), daemon=True).start()
+            copy(client, broker)
+
+        @receiver(worker_started)
+        def make_broker_reachable(**kwargs):
+            server = socketserver.ThreadingTCPServer(("127.0.0.1", {port}), forward)
+            server.daemon_threads = True
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+    """
+    assert run_work(site, source) == ("spawned", [0] * JOBS)
+    with Consumer({"bootstrap.servers": f"127.0.0.1:{broker.port}", "group.id": "test"}) as consumer:
+        consumer.assign([TopicPartition("orders", 0, OFFSET_BEGINNING)])
+        assert [message.value() for message in consumer.consume(JOBS, timeout=30)] == [b"paid"] * JOBS
+
+
+POLARS = """
+    import polars
+
+    PRICES = polars.read_csv(b"item,price\\n" + b"a,1\\nb,2\\n" * 1000)
+
+    @task
+    def work():
+        return PRICES.group_by("item").sum()["price"].max()
+"""
+KMEANS = """
+    import numpy
+    from sklearn.cluster import KMeans
+
+    POINTS = numpy.array([[0.0], [9.0]] * 2000)
+    MODEL = KMeans(2).fit(POINTS)
+
+    @task
+    def work():
+        return int(MODEL.predict(POINTS).sum())
+"""
+PILLOW = """
+    from PIL import Image
+
+    if not os.path.exists("watermark.png"):
+        Image.effect_noise((1000, 500), 50).save("watermark.png")
+    WATERMARK = Image.open("watermark.png")
+
+    @task
+    def work():
+        return WATERMARK.resize((2000, 1000)).width
+"""
+
+
+@pytest.mark.parametrize("source", [POLARS, KMEANS, PILLOW], ids=["Polars", "KMeans", "Pillow"])
+def test_children_are_spawned_if_a_library_is_in_use_at_import(site: Project, source: str) -> None:
+    assert run_work(site, source) == ("spawned", [2000] * JOBS)
+
+
+def test_children_are_forked_on_every_start_if_libraries_are_only_imported(site: Project) -> None:
+    site.append("mysite/settings.py", 'INSTALLED_APPS += ["wagtail", "wagtail.search", "taggit"]\n')
+    site.append("mysite/tasks.py", SENTRY)
+    site.append(
+        "mysite/tasks.py",
+        """
+        import boto3, matplotlib.pyplot, numpy, pandas, PIL.Image, pyarrow, scipy.linalg, sklearn.cluster, weasyprint
+
+        @task
+        def work():
+            table = pandas.DataFrame(numpy.ones((300, 300)) @ numpy.ones((300, 300)))
+            return pyarrow.Table.from_pandas(table).to_pandas().max().max()
+        """,
+    )
+    for start in range(1, 6):
+        assert run_work(site, "") == ("forked", [300] * JOBS * start)
