@@ -74,9 +74,6 @@ def react(context: JobContext, reaction: str) -> str:
             raise LookupError("The cleanup has failed.")
         case "crash":
             os._exit(3)
-        case "complete":
-            with context.complete("completed"):
-                pass
         case "hang":
             time.sleep(300)
     return "returned"

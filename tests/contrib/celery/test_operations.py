@@ -125,6 +125,17 @@ def test_cancelled_task_cannot_continue_by_retrying(thread_site: Site, key: str)
     assert thread_site.events(key) == ["waiting"]
 
 
+def test_task_that_catches_its_cancellation_succeeds(thread_site: Site, key: str) -> None:
+    thread_site.run("ignore_cancellation.apply_async([key], task_id=key).id", key=key)
+    thread_site.wait_for_note(key, "waiting")
+    (job,) = thread_site.jobs(key)
+
+    thread_site.run("operations.cancel(id).changed", id=job.id)
+
+    assert thread_site.wait_for_result(key)[0] == "SUCCESS"
+    assert [each.state for each in thread_site.wait_for_jobs(key)] == ["done"]
+
+
 def test_job_is_found_by_its_celery_id(site: Site) -> None:
     celery_id = site.run("add.delay(1, 2).id")
     (job,) = site.wait_for_jobs(celery_id)

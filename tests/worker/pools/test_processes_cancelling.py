@@ -60,23 +60,17 @@ def test_cancelled_job_cleans_up_before_its_processes_are_killed(
 
 @slow
 @pytest.mark.parametrize(
-    ("reaction", "state", "result", "errors"),
-    [
-        ("return", "done", "returned", []),
-        ("complete", "done", "completed", []),
-        ("raise", "cancelled", None, ["builtins.LookupError"]),
-        ("crash", "cancelled", None, ["django_pgqueue.exceptions.JobCrashed"]),
-    ],
+    ("reaction", "error"), [("return", JOB_CANCELLED), ("crash", "django_pgqueue.exceptions.JobCrashed")]
 )
-def test_last_attempt_is_cancelled_unless_its_task_succeeds(
-    harness: ProcessHarness, reaction: str, state: str, result: str | None, errors: list[str]
+def test_last_attempt_is_cancelled_whatever_its_task_does_next(
+    harness: ProcessHarness, reaction: str, error: str
 ) -> None:
     job, started = start_job(harness, "react", reaction, max_attempts=1)
     operations.cancel(job)
 
-    assert harness.wait_state(job, state)["result"] == result
+    assert harness.wait_state(job, "cancelled")["result"] is None
     assert harness.notes("cleaning up", job)
-    assert harness.failures(job) == [(1, "cancelled", error) for error in errors]
+    assert harness.failures(job) == [(1, "cancelled", error)]
     wait_until_replaced(harness, started["pid"])
 
 

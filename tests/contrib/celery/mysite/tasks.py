@@ -470,6 +470,15 @@ def report_progress(self, key):
     wait_at_gate(key)
 
 
+@shared_task
+def ignore_cancellation(key):
+    note(key, "waiting")
+    with suppress(JobCancelled):
+        while True:
+            get_job_context().check()
+            time.sleep(0.01)
+
+
 @shared_task(bind=True)
 def wait_and_retry(self, key):
     wait_at_gate(key)
