@@ -10,6 +10,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `finished-promptly`: Record `task_finished` without a delay.
 - `no-children`: Fail to spawn child processes until the gate `children` opens.
 - `no-birth`: Hang child processes at startup.
+- `late-cancellation`: Notice a cancellation only once the job is committing.
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
 - `break-after-sending`: Crash the process pool's thread when it has sent a job, before it reads the child's reply.
@@ -107,6 +108,8 @@ class ProcessesConfig(AppConfig):
                 from django_pgqueue.worker.pools import processes
 
                 replace_attribute(processes, fault.removeprefix("shorten-"), 1.0)
+        if "late-cancellation" in FAULTS:
+            notice_cancellations_only_during_commits()
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
         if "own-switch-interval" in FAULTS:
@@ -268,3 +271,21 @@ def query_backend_pid() -> int:
 class RaisingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         raise RuntimeError("a log handler that raises")
+
+
+def notice_cancellations_only_during_commits() -> None:
+    from django_pgqueue.jobs.running.claimed_job import ClaimedJob, Phase, StopReason
+    from django_pgqueue.worker.loop.supervisor import JobSupervisor
+
+    request_stop, cancel = ClaimedJob.request_stop, JobSupervisor.cancel
+
+    def request_stop_late(job, reason, *args):  # The heartbeat calls this directly.
+        if reason is not StopReason.CANCEL or job.phase is Phase.COMMITTING:
+            request_stop(job, reason, *args)
+
+    def cancel_late(supervisor, job, *, forced):
+        is_noticed = job.is_cancel_requested or job.phase is Phase.COMMITTING
+        return is_noticed and cancel(supervisor, job, forced=forced)
+
+    replace_attribute(ClaimedJob, "request_stop", request_stop_late)
+    replace_attribute(JobSupervisor, "cancel", cancel_late)

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from django_pgqueue import operations
-from django_pgqueue.db.notify import notify_cancellation
 from tests.support.harness import ProcessHarness
 from tests.worker.tools import LONG_LEASE_FLAGS, get_effects, is_running
 
@@ -16,10 +15,12 @@ JOB_CANCELLED = "django_pgqueue.exceptions.JobCancelled"
 slow = pytest.mark.slow
 
 
-def start_job(harness: ProcessHarness, task: str, *args: object, **columns: object) -> tuple[int, dict]:
+def start_job(
+    harness: ProcessHarness, task: str, *args: object, faults: str = "", **columns: object
+) -> tuple[int, dict]:
     """Run a job in a worker with the default pool. Return its ID and the note of its start."""
     job = harness.enqueue(f"{TASKS}.{task}", *args, **columns)
-    harness.worker("--concurrency", "1", *LONG_LEASE_FLAGS, wait=False)
+    harness.worker("--concurrency", "1", *LONG_LEASE_FLAGS, faults=faults, wait=False)
     return job, harness.wait_note("started", job)
 
 
@@ -120,14 +121,13 @@ def test_cancellation_waits_for_a_commit_and_leaves_a_completed_job_alone(
             harness.count("pg_stat_activity", "wait_event = 'advisory' AND datname = current_database()") == 1
         )
 
-    job, started = start_job(harness, "commit_and_continue", block)
+    job, started = start_job(harness, "commit_and_continue", block, faults="late-cancellation")
     with harness.connect() as blocker:
         blocker.execute("SELECT pg_advisory_lock(1)")
         # The request must precede the block, which locks the row, but the worker must notice it during the commit.
-        harness.sql("UPDATE django_pgqueue_job SET cancel_requested_at = now() WHERE id = %s", job)
+        operations.cancel(job)
         harness.open("commit")
         harness.wait(is_committing, "the block is committing")
-        notify_cancellation(using="default")
         harness.wait_note("cancelled", job)
         harness.assert_remains_true(is_committing, 2.5, "the commit outlasts the grace period")
 
