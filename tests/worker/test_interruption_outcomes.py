@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from asgiref.sync import sync_to_async
 
-from django_pgqueue import JobContext, operations, task
+from django_pgqueue import JobContext, Middleware, operations, task
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.attempt.interrupts import INTERRUPT_SIGNAL
 from tests.support.harness import ProcessHarness
@@ -133,11 +133,8 @@ def test_interrupted_task_can_clean_up_but_cannot_succeed(
     assert {reaction: describe(job) for reaction, job in jobs.items()} == {
         reaction: (state, [(kind, error)], ["fence", "once"]) for reaction, error in errors.items()
     }
-    if delivery != "coroutine" or runner == "processes":
-        (failure,) = harness.sql(
-            "SELECT traceback FROM django_pgqueue_failure WHERE job_id = %s", jobs["return"]
-        )
-        assert f"in {path.rpartition('.')[2]}\n" in failure["traceback"]
+    (failure,) = harness.sql("SELECT traceback FROM django_pgqueue_failure WHERE job_id = %s", jobs["return"])
+    assert f"in {path.rpartition('.')[2]}\n" in failure["traceback"]
 
 
 @task(**OPTIONS)
@@ -159,19 +156,22 @@ def check_after_completion(context: JobContext) -> None:
         context.check()
 
 
-@task(**OPTIONS)
-async def use_own_timeout(context: JobContext) -> None:
-    await sync_to_async(operations.cancel)(context.job_id)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(0):
-            await asyncio.sleep(300)
+class SuppressEverything(Middleware):
+    def wrap_attempt(self, attempt: object) -> suppress:
+        return suppress(BaseException)
+
+
+@task(**OPTIONS, middleware=[SuppressEverything])
+def swallow_in_middleware(context: JobContext) -> None:
+    operations.cancel(context.job_id)
+    context.check()
 
 
 @pytest.mark.parametrize(
     ("name", "runner", "state", "effects"),
     [
         ("swallow_inside_completion", "run_jobs", "cancelled", []),
-        ("use_own_timeout", "run_jobs", "done", []),
+        ("swallow_in_middleware", "run_jobs", "cancelled", []),
         pytest.param("check_after_completion", "threads", "done", ["complete"], marks=pytest.mark.slow),
     ],
 )

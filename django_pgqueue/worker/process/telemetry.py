@@ -4,8 +4,6 @@ They do so themselves in their `atexit` handlers. A child of the process pool ne
 killed, or if it belongs to a Celery project and has therefore not inherited those handlers.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -29,7 +27,7 @@ def _flush_opentelemetry(getter: str, *module_names: str) -> None:
             provider.force_flush()
 
 
-# The most important comes first, because each function can block for a long time if its server is unreachable.
+# Exit handlers run these in turn, so the most important comes first. An unreachable server can block each of them.
 FLUSH_FUNCTIONS: tuple[Callable[[], None], ...] = (
     _flush_sentry,
     flush_datadog,
