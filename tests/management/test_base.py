@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -100,3 +101,18 @@ def test_unrelated_broken_pipe_error_propagates() -> None:
 
     with pytest.raises(BrokenPipeError, match="child pipe"):
         call_command(BrokenPipeCommand())
+
+
+@pytest.mark.slow
+def test_syntax_error_in_task_module_keeps_its_line_breaks(tmp_path: Path) -> None:
+    (tmp_path / "broken_tasks.py").write_text("def broken(:\n")
+    tasks = {"default": {"BACKEND": BACKEND, "QUEUES": [], "OPTIONS": {"TASK_MODULES": ["broken_tasks"]}}}
+    (tmp_path / "broken_settings.py").write_text(f"from testproject.settings import *\nTASKS = {tasks}")
+    process = subprocess.run(
+        [sys.executable, str(MANAGE), "runworker", "--settings=broken_settings", f"--pythonpath={tmp_path}"],
+        env={**os.environ, "PGQUEUE_DATABASE_URL": "postgres:///"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert "line 1\n    def broken(:\n               ^\nSyntaxError" in process.stderr
