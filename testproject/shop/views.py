@@ -4,6 +4,8 @@ from django.db import transaction
 from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.cache import never_cache
 
+from django_pgqueue import operations
+
 from .models import ProductImport
 from .tasks import import_products
 
@@ -34,6 +36,9 @@ def start_import(request):
 @never_cache
 def import_progress(request, pk):
     upload = get_object_or_404(ProductImport.objects.defer("data"), pk=pk, owner=request.user)
+    if request.method == "POST":
+        operations.cancel(upload.job_id, by=request.user.get_username())
+        return redirect("import-progress", pk)
     return render(request, "shop/import_progress.html", describe_import(upload))
 
 

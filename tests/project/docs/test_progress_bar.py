@@ -13,7 +13,7 @@ from django.test import Client
 
 from django_pgqueue import operations
 from django_pgqueue.jobs.progress import Progress, save_progress
-from django_pgqueue.models import Job
+from django_pgqueue.models import Event, Job
 from django_pgqueue.testing import run_jobs
 from testproject.shop.models import Product, ProductImport
 from tests.support.tools import claim_one
@@ -103,3 +103,21 @@ def test_only_the_owner_sees_an_import(owner: Client) -> None:
 def test_missing_file_starts_no_import(owner: Client) -> None:
     assert "This field is required." in owner.post("/shop/imports/").text
     assert not ProductImport.objects.exists() and not Job.objects.exists()
+
+
+def test_only_the_owner_cancels_an_import(owner: Client) -> None:
+    url, other = upload(owner), Client()
+    other.force_login(User.objects.create(username="eve"))
+    assert other.post(url).status_code == 404
+    assert "Cancel</button>" in owner.get(url).text and Job.objects.get().state == "ready"
+    page = owner.post(url, follow=True).text
+    assert "The import was cancelled." in page and "Cancel</button>" not in page
+    assert Event.objects.get().actor == "ada"
+
+
+def test_cancelling_a_finished_or_pruned_import_changes_nothing(owner: Client) -> None:
+    url = upload(owner)
+    run_jobs()
+    assert "The import is complete." in owner.post(url, follow=True).text
+    Job.objects.all().delete()
+    assert "The import is complete." in owner.post(url, follow=True).text

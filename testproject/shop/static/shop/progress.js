@@ -17,3 +17,4 @@ while (document.querySelector("#progress[data-active]")) {
         }
     }
 }
+document.getElementById("cancel")?.remove();
