@@ -557,6 +557,11 @@ def find_celery_transport_setting() -> str | None:
     return next((name for name in names if str(getattr(settings, name, "")).startswith(prefixes)), None)
 
 
+def has_logging_setting() -> bool:
+    """Return whether the project defines `LOGGING`."""
+    return bool(settings.LOGGING)
+
+
 def is_debug() -> bool:
     """Return whether DEBUG is on."""
     return bool(settings.DEBUG)

@@ -222,4 +222,4 @@ def test_banner_shows_pool_queues_tasks_schedules_and_logging(settings, monkeypa
     assert "Pool: threads, concurrency 4 Queues: * except reports Tasks:" in banner
     assert "testproject.shop.tasks." in banner
     assert "shout: 0 0 * * *" in banner
-    assert "use -v 2 to log every job" in banner
+    assert "Logging: configured by the project" in banner  # pytest has added a root handler.

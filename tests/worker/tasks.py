@@ -18,6 +18,7 @@ from django.db import connection
 
 from django_pgqueue import Backoff, JobContext, Retry, task
 from django_pgqueue.exceptions import JobTimeout, Snooze
+from django_pgqueue.models import Job
 from tests.integration.processes.notes import note, wait_for_gate
 
 NO_BACKOFF = Backoff(base=timedelta(0), cap=timedelta(0))
@@ -58,6 +59,7 @@ def begin(context: JobContext) -> None:
 @task(backoff=Backoff(base=timedelta(seconds=2)))
 def fail_with_backoff() -> None:
     """Fail, and retry late enough for the reporter thread to have logged the previous attempt."""
+    Job.objects.exists()  # Sentry would name its event after this query.
     fail.func()
 
 

@@ -208,7 +208,55 @@ def test_sentry_receives_one_event_per_failure(
     assert harness.brief(job) == ("failed", 2, 2)
     assert "state=FAILED" in worker.output
     assert [event["level"] for event in sentry.events] == expected
+    assert {event.get("transaction") for event in sentry.events} == {"tests.worker.tasks.fail_with_backoff"}
     last = sentry.events[-1]["exception"]["values"][-1]
     assert (last["type"], last["value"]) == ("Deliberate", "always")
     assert last["stacktrace"]["frames"][-1]["function"] == "fail"
     assert not any("vars" in frame for frame in last["stacktrace"]["frames"])
+
+
+def run_worker_with_settings(harness: ProcessHarness, directory: Path, source: str) -> str:
+    """Run a job that succeeds and one that fails, with `source` added to the settings. Return the output."""
+    (directory / "log_settings.py").write_text(
+        f"from tests.integration.processes.settings import *\n\nLOGGING = {{}}\n{source}"
+    )
+    harness.enqueue("noop")
+    harness.enqueue("tests.worker.tasks.fail", max_attempts=1)
+    worker = harness.worker(
+        "--batch",
+        "--verbosity=1",
+        wait=False,
+        settings={"tasks": {"TASK_MODULES": ["tests.worker.tasks"]}},
+        env={"DJANGO_SETTINGS_MODULE": "log_settings", "PYTHONPATH": str(directory)},
+    )
+    assert worker.wait() == 0, worker.output
+    return worker.output
+
+
+@pytest.mark.slow
+@pytest.mark.compat
+@pytest.mark.parametrize("page", ["howto/monitoring.md", "recipes/failure-email.md"])
+def test_logging_example_omits_successful_jobs(harness: ProcessHarness, tmp_path: Path, page: str) -> None:
+    (example,) = re.findall(r"```python\n([^`]*Omit successful[^`]*)```", (ROOT / "docs" / page).read_text())
+    output = run_worker_with_settings(harness, tmp_path, example)
+    assert "Deliberate: always" in output
+    assert re.findall(r".*[=(]\S+\.noop.*", output) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("config", "expected"),
+    [
+        ({}, "problems only; use -v 2 to log every job"),
+        ({"root": {"handlers": ["console"], "level": "INFO"}}, "configured by the project"),
+        ({"loggers": {"django_pgqueue.jobs": {"level": "INFO"}}}, "configured by the project"),
+        ({"loggers": {"django": {"handlers": ["console"], "level": "INFO"}}}, "configured by the project"),
+    ],
+)
+def test_banner_describes_only_the_default_logging(
+    harness: ProcessHarness, tmp_path: Path, config: dict[str, Any], expected: str
+) -> None:
+    handlers = {"console": {"class": "logging.StreamHandler"}}
+    config = config and {"version": 1, "disable_existing_loggers": False, "handlers": handlers, **config}
+    output = run_worker_with_settings(harness, tmp_path, f"LOGGING = {config}")
+    assert re.findall(r"Logging: +(.*)", output) == [expected]
