@@ -205,3 +205,24 @@ def test_flood_is_found_among_2_million_jobs(
     ((url, text),) = superuser_client.get(flood_page).context["rows"][0].backlog
     assert text == "12,000 blocked"
     assert superuser_client.get(url).context["cl"].result_count == 12_000
+
+
+@pytest.mark.parametrize(
+    ("done", "retried", "failed", "is_failing"),
+    [
+        (1, 1, 0, False),
+        (1, 9, 0, False),
+        (190, 10, 0, True),
+        (191, 10, 0, False),
+        (19, 0, 1, True),
+        (20, 0, 1, False),
+    ],
+)
+def test_failing_task_needs_a_failed_job_or_ten_failed_attempts(
+    superuser_client: Client, done: int, retried: int, failed: int, is_failing: bool
+) -> None:
+    record_attempts(
+        SLOW, [1], seconds=1, count=done + retried + failed, done=done, retried=retried, failed=failed
+    )
+    for url in (TASKS, SLOW_PAGE):
+        assert (f"Failing {SLOW}" in get_page_text(superuser_client.get(url))) is is_failing
