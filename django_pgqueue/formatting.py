@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 
 from django.utils import timezone
@@ -10,6 +12,13 @@ from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
+# The admin sets a no-break space for each request. Commands and logs would print that as an escape sequence.
+UNIT_SEPARATOR = ContextVar("pgqueue_unit_separator", default=" ")
+
+
+def attach_units(text: str) -> str:
+    """Keep each number in `text` on the same line as the word after it."""
+    return re.sub(r"(?<=\d) ", UNIT_SEPARATOR.get(), text)
 
 
 def format_number(number: float) -> str:
@@ -20,7 +29,10 @@ def format_number(number: float) -> str:
 
 def format_duration(duration: timedelta) -> str:
     """Return `duration` rounded to its two largest units: "30 ms", "0.4 s", "40 s", "3 min 20 s", "4 d 3 h"."""
-    total_seconds = abs(duration.total_seconds())
+    return attach_units(_format_seconds(abs(duration.total_seconds())))
+
+
+def _format_seconds(total_seconds: float) -> str:
     if 0 < total_seconds < 0.1:
         return _("%(milliseconds)s ms") % {"milliseconds": max(round(total_seconds * 1000), 1)}
     if round(total_seconds, 1) < 10:

@@ -19,7 +19,7 @@ from django.utils.translation import gettext as _
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
 from ..db.routing import format_command, get_queue_database
-from ..formatting import format_duration, format_number
+from ..formatting import attach_units, format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
@@ -153,11 +153,11 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
 def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
     statuses = [queue.status for queue in data.queues]
     format_total = partial(format_job_count, statuses, more_queues=data.more_queues)
+    waiting = {"scheduled": format_total("scheduled"), "blocked": format_total("blocked")}
     yield SummaryCard(
         label=_("Ready"),
         value=format_total("ready"),
-        note=_("%(scheduled)s scheduled, %(blocked)s blocked")
-        % {"scheduled": format_total("scheduled"), "blocked": format_total("blocked")},
+        note=attach_units(_("%(scheduled)s scheduled, %(blocked)s blocked") % waiting),
         url=admin_url("job_changelist", state="ready"),
     )
     longest = data.longest_running
@@ -215,7 +215,7 @@ def _build_worker_count_card(data: Overview) -> SummaryCard:
         label=_("Workers"),
         value=str(CappedCount(counts[WorkerHealth.ALIVE], is_partial)),
         note=", ".join(
-            f"{format_number(counts[state])} {state.label}" for state in WorkerHealth if counts[state]
+            f"{format_number(counts[state])}\xa0{state.label}" for state in WorkerHealth if counts[state]
         ),
         url=admin_url("worker_changelist"),
         severity="" if counts[WorkerHealth.ALIVE] else "critical",

@@ -28,7 +28,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
-from ..formatting import clamp_datetime_for_display, format_duration, format_number
+from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration, format_number
 from ..jobs.progress import get_job_progress
 from ..models import Failure, Job, Rejection, Schedule
 from ..monitoring import history
@@ -355,11 +355,13 @@ def format_readable_json(value: Any) -> str:
 def set_current_request(request: HttpRequest) -> None:
     """Store the current request, which determines the admin site and permissions used for links."""
     _request.set(request)
+    UNIT_SEPARATOR.set("\N{NO-BREAK SPACE}")
 
 
 def clear_current_request(**signal: Any) -> None:
     """Clear the stored request when the `request_finished` signal is sent."""
     _request.set(None)
+    UNIT_SEPARATOR.set(" ")
 
 
 request_finished.connect(clear_current_request, dispatch_uid="django_pgqueue.admin.display")

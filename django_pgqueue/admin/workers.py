@@ -79,7 +79,9 @@ def package_version(worker: WorkerRow) -> str:
 @admin.display(description=gettext_lazy("host"))
 def host_and_pid(worker: WorkerRow) -> str:
     """Show the worker's host and process ID."""
-    return format_html('{} <span class="pgqueue-quiet">{} {}</span>', worker.host, _("pid"), str(worker.pid))
+    return format_html(
+        '{} <span class="pgqueue-quiet">{}\xa0{}</span>', worker.host, _("pid"), str(worker.pid)
+    )
 
 
 @admin.display(description=gettext_lazy("last seen"))
@@ -173,8 +175,8 @@ class WorkerAdmin(StatusPageAdmin):
     def build_status_page(self, request: HttpRequest, obj: WorkerRow) -> StatusPage:
         """Return the worker's state and details.
 
-        The "Drain" button is hidden if the user lacks permission, or if a shutdown has already started or been
-        requested.
+        The "Drain" button is hidden if the user lacks permission, if the worker is dead, or if a shutdown has
+        already started or been requested.
         """
         status, age = build_worker_status(obj), format_duration(obj.unseen_for)
         if status.health == WorkerHealth.DEAD:
@@ -184,13 +186,13 @@ class WorkerAdmin(StatusPageAdmin):
         summary = [text % {"jobs": status.jobs_label, "age": age}, _describe_drain_request(obj)]
         if status.is_memory_high:
             summary.append(_("Its memory is high: %(memory)s.") % {"memory": status.memory_label})
-        can_drain = not (obj.draining or obj.drain_requested_at) and self.has_drain_permission(request)
+        can_drain = status.health == WorkerHealth.ALIVE and not obj.drain_requested_at
         drain_url = self.with_preserved_filters(request, display.admin_url("worker_drain", obj.pk))
         return StatusPage(
             title=_("Worker %(id)s") % {"id": obj.pk},
             badge=worker_status_badge(obj),
             summary=summary,
-            buttons=[(drain_url, _("Drain"))] if can_drain else [],
+            buttons=[(drain_url, _("Drain"))] if can_drain and self.has_drain_permission(request) else [],
             jobs_url=display.admin_url("job_changelist", worker=obj.pk),
             details=render_details(obj, DETAILS),
         )

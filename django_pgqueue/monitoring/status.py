@@ -24,7 +24,7 @@ from ..constants import (
 from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
-from ..formatting import format_number, get_first_line
+from ..formatting import attach_units, format_number, get_first_line
 from ..models import Worker
 from ..models.querysets import build_same_header_sql
 from ..policies.limits import EFFECTIVE_LIMITS
@@ -284,7 +284,7 @@ class WorkerStatus:
             text = ngettext("%(count)s process", "%(count)s processes", self.concurrency)
         else:
             text = ngettext("%(count)s thread", "%(count)s threads", self.concurrency)
-        return text % {"count": format_number(self.concurrency)}
+        return attach_units(text % {"count": format_number(self.concurrency)})
 
     @property
     def memory_percent(self) -> int | None:
@@ -306,9 +306,9 @@ class WorkerStatus:
         total = _("%(used)s MB") % {"used": used}
         limited = _("%(used)s MB") if self.memory_percent is None else _("%(used)s of %(limit)s MB")
         if self.child_memory_mb is None:
-            return limited % {"used": used, "limit": limit}
+            return attach_units(limited % {"used": used, "limit": limit})
         child = limited % {"used": format_number(self.child_memory_mb), "limit": limit}
-        return _("%(total)s, largest child %(child)s") % {"total": total, "child": child}
+        return attach_units(_("%(total)s, largest child %(child)s") % {"total": total, "child": child})
 
     def serves(self, queue: str) -> bool:
         """Check whether this worker claims jobs from a queue.
@@ -326,7 +326,7 @@ class WorkerStatus:
 def describe_claimed_jobs(running: str, prefetched: int) -> str:
     """Return a translated text such as "8 running, 6 prefetched", or "8 running" if no job is prefetched."""
     text = _("%(running)s running, %(prefetched)s prefetched") if prefetched else _("%(running)s running")
-    return text % {"running": running, "prefetched": format_number(prefetched)}
+    return attach_units(text % {"running": running, "prefetched": format_number(prefetched)})
 
 
 def split_running_count(statuses: Sequence[QueueStatus], workers: Iterable[WorkerStatus]) -> tuple[str, int]:

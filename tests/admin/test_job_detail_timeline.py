@@ -89,9 +89,9 @@ def test_timeline_lists_job_history_in_chronological_order(
         "Rejected: complete by generation 2, superseded",
     ]
     html = get_page_html(page)
-    assert "the job was at generation 3, 3 min 20 s after the job was claimed again" in html
-    assert "was rejected 3 min 20 s after the job was claimed again" in html
-    assert "3 min 35 s" not in html  # The same delay, measured from the lease's expiry.
+    assert "the job was at generation 3, 3\xa0min 20\xa0s after the job was claimed again" in html
+    assert "was rejected 3\xa0min 20\xa0s after the job was claimed again" in html
+    assert "3\xa0min 35\xa0s" not in html  # The same delay, measured from the lease's expiry.
     assert "builtins.ValueError: no such order" in html
     assert f"the job was claimed again. Lease expiry: {format_timestamp(after(50))}." in html
     assert re.search(r"<details><summary>Traceback</summary><pre[^>]*>Traceback \(most recent", html)

@@ -31,7 +31,7 @@ def test_page_lists_runs_and_links_to_existing_jobs(
     assert len(capture_queries(superuser_client, url)) <= query_count
     assert f"{pruned.id} (deleted) failed" in get_page_text(superuser_client.get(SCHEDULES))
     page = make_staff_client("view_schedule").get(url).content.decode()
-    assert "1 min 15 s" in page and "0 3 * * *" in page
+    assert "1\xa0min 15\xa0s" in page and "0 3 * * *" in page
     assert f"/job/{kept.id}/" not in page and "Run now" not in page
 
 

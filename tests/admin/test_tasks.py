@@ -81,7 +81,7 @@ def test_chart_shows_when_duration_changed(use_tz: bool, superuser_client: Clien
     settings.USE_TZ = use_tz
     chart = superuser_client.get(SLOW_PAGE).context["charts"][0]
     p95 = [row.values[0][1] for row in chart.table_rows]
-    assert (set(p95[:20]), set(p95[20:])) == ({"6.0 s"}, {"0.2 s"})
+    assert (set(p95[:20]), set(p95[20:])) == ({"6.0\xa0s"}, {"0.2\xa0s"})
     assert superuser_client.get(f"{SLOW_PAGE}&period=day").context["charts"][0].table_rows
 
 

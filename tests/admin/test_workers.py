@@ -9,6 +9,7 @@ from django.contrib.admin.models import LogEntry
 from django.test import Client
 from django.utils import timezone
 
+from django_pgqueue import operations
 from django_pgqueue.models import Job, Worker
 from tests.admin.helpers import get_form_data, get_page_text
 
@@ -73,7 +74,7 @@ def test_worker_list_links_to_running_jobs(
     make_job("running", worker_ids=["a:1", "b"])
     make_job("done", worker_ids=["a:1"])
     found = re.search(
-        r'href="([^"]+)">2 running</a>', superuser_client.get(f"{BASE}worker/").content.decode()
+        r'href="([^"]+)">2\xa0running</a>', superuser_client.get(f"{BASE}worker/").content.decode()
     )
     assert found is not None
     assert [
@@ -83,3 +84,18 @@ def test_worker_list_links_to_running_jobs(
         worker_jobs[0].task
         not in make_staff_client("view_worker").get(f"{BASE}worker/a_3A1/change/").content.decode()
     )
+
+
+def test_dead_worker_has_no_drain_button(superuser_client: Client) -> None:
+    Worker.objects.create(id="box", host="h", pid=1, concurrency=4)
+    assert "box/drain/" in superuser_client.get(f"{BASE}worker/box/change/").text
+    Worker.objects.update(seen_at=timezone.now() - timedelta(hours=1))
+    assert "box/drain/" not in superuser_client.get(f"{BASE}worker/box/change/").text
+
+
+def test_only_the_admin_puts_a_no_break_space_before_a_unit(superuser_client: Client) -> None:
+    Worker.objects.create(id="box", host="h", pid=1, concurrency=4)
+    assert "4\xa0threads" in superuser_client.get(f"{BASE}worker/").text
+    html = superuser_client.get(BASE).text
+    assert "1\xa0alive" in html and "0\xa0blocked" in html
+    assert operations.overview().workers[0].pool_label == "4 threads"

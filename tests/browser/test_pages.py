@@ -33,6 +33,10 @@ FIND_BROKEN_WORDS_JS = """content => {
     }
     return broken;
 }"""
+FIND_SEPARABLE_UNITS_JS = """content => [...content.querySelectorAll(":not(pre, svg *)")]
+    .filter(element => element.checkVisibility() && getComputedStyle(element).whiteSpace !== "nowrap")
+    .flatMap(element => [...element.childNodes].map(node => node.data ?? ""))
+    .filter(text => /\\d (ms|s|min|h|d|MB|bytes|threads?|process(es)?)\\b/.test(text))"""
 
 
 @pytest.mark.parametrize(
@@ -106,6 +110,19 @@ def test_long_names_neither_break_mid_word_nor_widen_the_page(
             checker.page.set_viewport_size({"width": width, "height": 800})
             assert checker.page.locator("#content").evaluate(FIND_BROKEN_WORDS_JS) == [], (url, width)
             assert checker.page.evaluate("document.documentElement.scrollWidth") <= width, url
+
+
+def test_no_line_can_break_between_a_number_and_its_unit(
+    sample_incident: Incident, checker: PageChecker, superuser_client: Client
+) -> None:
+    urls = [f"/admin/django_pgqueue/{page}" for page in ("", "taskstats/", f"taskstats/task/?task={SYNC}")]
+    for model in MODELS:
+        urls += get_page_urls(model, get_sample_pk(model, sample_incident), superuser_client)
+    texts = set()
+    for url in urls:
+        checker.open(url)
+        texts.update(checker.page.locator("body").evaluate(FIND_SEPARABLE_UNITS_JS))
+    assert texts == set()
 
 
 def test_failures_by_cause_fit_a_phone(sample_incident: Incident, checker: PageChecker) -> None:

@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy, pgettext
 from ...constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
 from ...db.routing import get_queue_database
 from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
-from ...formatting import format_duration, format_number
+from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...monitoring.arguments import JobValueReader
@@ -190,7 +190,7 @@ def _build_json_section(job: Job, column: str, title: str, redact: Callable[[Any
         return JobJsonSection(
             title=title,
             text="",
-            note=_("Too large to show: %(size)s bytes.") % {"size": format_number(size)},
+            note=attach_units(_("Too large to show: %(size)s bytes.") % {"size": format_number(size)}),
             url=url,
         )
     formatter = _format_payload if column == "payload" else display.format_readable_json
