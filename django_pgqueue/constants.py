@@ -113,6 +113,10 @@ class FailureKind(TextChoices):
     PREREQUISITE = "prerequisite", _("prerequisite")
 
 
+# These kinds cancel a job, so they are not presented as failures.
+CANCELLATION_KINDS = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
+
+
 class RunResult(TextChoices):
     """The result of a schedule's run when no job state applies."""
 

@@ -19,6 +19,7 @@ from .serialization import get_class_path, sanitize_text
 UNRENDERABLE = "<could not be rendered>"
 MAX_MESSAGE_CHARS = 4_000
 MAX_TRACEBACK_CHARS = 40_000
+CANCELLATION_CLASSES = ("django_pgqueue.exceptions.JobCancelled", "asyncio.exceptions.CancelledError")
 _PACKAGE_PREFIX = os.path.dirname(__file__) + os.sep
 _STDLIB_PREFIX = os.path.dirname(traceback.__file__) + os.sep
 # The lines that start a traceback and a frame, except those of an exception group's members.
@@ -26,8 +27,8 @@ _TRACEBACK_START = re.compile(
     r"^(?:  \+ Exception Group )?Traceback \(most recent call last\):$", re.MULTILINE
 )
 _FRAME = re.compile(r'^(?:  \| )?  File "(.+)", line (\d+)', re.MULTILINE)
-# The worker that stored a traceback may have had another Python installation than this process.
-_LIBRARY_PATH = re.compile(r"(site|dist)-packages|/lib(64)?/python3|^<")
+# A stored traceback may come from another Python installation. Cython frames, such as psycopg's, have relative paths.
+_LIBRARY_PATH = re.compile(r"(site|dist)-packages|/lib(64)?/python3|^<|\.pyx$")
 # This frame only imports the task. If the task was renamed, the traceback has no other frame.
 _IMPORT_STRING_PATH = re.compile(r"django[/\\]utils[/\\]module_loading\.py$")
 
@@ -76,11 +77,14 @@ def _format_traceback(error: BaseException, stack: Sequence[FrameSummary]) -> st
     """Format an exception as Python does, but trim its stack and those of its chained and grouped exceptions."""
     summary = traceback.TracebackException.from_exception(error, compact=True)
     summary.stack[:] = stack or summary.stack
-    pending = [summary]
-    while pending:
-        current = pending.pop()
+    chain = [summary]
+    for current in chain:
         del current.stack[: _count_leading_worker_frames([frame.filename for frame in current.stack])]
-        pending += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
+        chain += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
+    # The frames that deliver a cancellation, such as the signal handler's, say nothing about the task.
+    if any(next(each.format_exception_only()).startswith(CANCELLATION_CLASSES) for each in chain):
+        for each in chain:
+            each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_PACKAGE_PREFIX)]
     return "".join(summary.format())
 
 

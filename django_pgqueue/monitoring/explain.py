@@ -301,8 +301,9 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
     run_time = format_duration(job.clock - (job.last_attempted_at or job.clock))
     yield _build_history_message(template, time=run_time, worker=worker, until=job.lease_until)
     if job.cancel_requested_at:
-        template = _("{who} requested cancellation at {at}.")
-        yield _build_history_message(template, who=_get_cancelling_actor(records), at=job.cancel_requested_at)
+        who = _get_cancelling_actor(records)
+        text = _("{who} requested cancellation at {at}.") if who else _("Cancellation was requested at {at}.")
+        yield _build_history_message(text, who=who, at=job.cancel_requested_at)
 
 
 def _describe_failed_job(records: JobHistoryRecords) -> JobHistoryMessage:
@@ -324,12 +325,9 @@ def _describe_cancelled_job(records: JobHistoryRecords) -> JobHistoryMessage:
     job = records.job
     at: JobHistoryMessageValue = job.finished_at or _("an unknown time")
     if job.cancel_requested_at:
-        return _build_history_message(
-            _("Cancelled at {at}, as requested by {who} at {asked}."),
-            at=at,
-            who=_get_cancelling_actor(records),
-            asked=job.cancel_requested_at,
-        )
+        who = _get_cancelling_actor(records)
+        template = _("Cancelled at {at} by {who}.") if who else _("Cancelled at {at}.")
+        return _build_history_message(template, at=at, who=who)
     if expiry := _get_last_event(records, EventKind.EXPIRED):
         return _build_history_message(
             _("Cancelled at {at}: it had expired ({note})."), at=at, note=expiry.note_start or "-"
@@ -358,7 +356,7 @@ def _get_last_event(records: JobHistoryRecords, kind: EventKind) -> HistoryEvent
 
 def _get_cancelling_actor(records: JobHistoryRecords) -> str:
     event = _get_last_event(records, EventKind.CANCEL_REQUESTED)
-    return event.actor if event and event.actor else _("an unknown user")
+    return event.actor if event else ""
 
 
 def _describe_blocking_limit(job: HistoryJob, key: str, using: str) -> Iterator[JobHistoryMessage]:
@@ -565,7 +563,7 @@ def _describe_attempt_outcome(records: JobHistoryRecords, attempt: AttemptRecord
             else _("the lease of generation {generation} expired before {at}")
         )
         return _build_history_message(template, generation=generation, at=expired_at or failure.created_at)
-    if failure is not None:
+    if failure is not None and failure.kind != FailureKind.CANCELLED:
         # A manual retry resets the attempt count.
         if records.job.attempts <= records.job.generation - attempt.generation:
             template = _("generation {generation} failed at {at} ({why})")

@@ -12,7 +12,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..conf import Thresholds
-from ..constants import FailureKind
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
 from .counts import CappedCount
@@ -304,7 +303,6 @@ PROBLEM_TITLES = {
 }
 MAX_LISTED_NAMES = 5
 HOUR = timedelta(hours=1)
-CANCELLATION_KINDS = (FailureKind.CANCELLED, FailureKind.PREREQUISITE)
 UNHEALTHY_STATUSES = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
 ZERO_DURATION = timedelta(0)
 # How long a dead worker is reported if none of its jobs remain to be reclaimed.
@@ -446,10 +444,10 @@ def find_frequent_failure_problems(
 ) -> Iterator[Problem]:
     """Yield a warning for each task that has often failed with the same cause.
 
-    Failures are ignored if the affected jobs have since succeeded. Cancellations are ignored too.
+    Failures are ignored if the affected jobs have since succeeded.
     """
     for group in groups:
-        if group.count >= thresholds.failures and group.is_open and group.kind not in CANCELLATION_KINDS:
+        if group.count >= thresholds.failures and group.is_open:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
             filters = f"--state failed --task {quote(group.task or 'TASK')} --finished-within 12h"
             command = format_command(f"pgqueue jobs retry {filters}", using)

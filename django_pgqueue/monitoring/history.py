@@ -47,7 +47,7 @@ from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
 from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE, build_same_header_sql
-from ..tracebacks import MAX_TRACEBACK_CHARS, find_task_line
+from ..tracebacks import CANCELLATION_CLASSES, MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. The admin's lists have older failures and rejections.
 MAX_HISTORY_ROWS = 50
@@ -612,7 +612,7 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
     if failure.kind == FailureKind.PREREQUISITE:  # there was no attempt
         return HistoryEntry(
             at=failure.created_at,
-            category="failed",
+            category="cancelled",
             title=_("A prerequisite did not succeed"),
             detail=failure.message_start,
         )
@@ -623,12 +623,18 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
         message = f"{message} {expiry}".lstrip()
     text = ": ".join(filter(None, (failure.exception_class, message)))
     traceback = failure.traceback_end[-MAX_HISTORY_TRACEBACK_CHARS:]
+    category, title = "failed", _("Generation %(generation)s failed: %(kind)s")
+    detail = "\n".join(filter(None, (text, describe_error_location(failure.traceback_end))))
+    if failure.kind == FailureKind.CANCELLED:
+        category, title = "cancelled", _("Generation %(generation)s was cancelled")
+        frame = find_task_line(failure.traceback_end)
+        if frame and failure.exception_class in CANCELLATION_CLASSES:
+            detail = _("Interrupted in %(path)s, line %(line)s") % {"path": frame[0], "line": frame[1]}
     return HistoryEntry(
         at=failure.created_at,
-        category="failed",
-        title=_("Generation %(generation)s failed: %(kind)s")
-        % {"generation": failure.generation, "kind": label},
-        detail="\n".join(filter(None, (text, describe_error_location(failure.traceback_end)))),
+        category=category,
+        title=title % {"generation": failure.generation, "kind": label},
+        detail=detail,
         worker=failure.worker,
         traceback="" if is_traceback_redundant(traceback, text) else traceback,
         log=failure.log,

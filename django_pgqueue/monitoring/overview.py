@@ -125,7 +125,7 @@ def overview(
         ]
         oldest = _get_oldest_job([oldest_blocked.get(name), *stalled_jobs])
         queues.append(replace(queue, longest_running=longest_running.get(name), oldest_blocked=oldest))
-    failures = _fetch_last_hours_failures(using)
+    failures, more_failures = _fetch_last_hours_failures(using)
     rejections = _count_recent_rejections(using)
     snapshot = _fetch_oldest_snapshot(using)
     has_orphaned_jobs = any(
@@ -152,7 +152,7 @@ def overview(
         more_rejections=rejections["all"] == MAX_SCANNED_ROWS,
         workers=tuple(worker_statuses),
         failures=tuple(failures),
-        more_failures=any(group.is_partial for group in failures),
+        more_failures=more_failures,
         snapshot=snapshot,
         problems=health.sort_problems_by_severity(problems),
     )
@@ -223,13 +223,14 @@ def _get_oldest_job(jobs: Iterable[JobWithAge | None]) -> JobWithAge | None:
     return max((job for job in jobs if job is not None), key=lambda job: job.age, default=None)
 
 
-def _fetch_last_hours_failures(using: str) -> list[FailureGroup]:
-    """Group the last hour's failures. No index has their time, so read further only if the newest are all recent."""
+def _fetch_last_hours_failures(using: str) -> tuple[list[FailureGroup], bool]:
+    """Return the last hour's failure groups, and whether the scan reached its limit."""
     groups, count = fetch_failure_groups(HOUR, using=using)
-    if count == MAX_SCANNED_ROWS:
+    if count == MAX_SCANNED_ROWS:  # No index has the time, so read further only if the newest are all recent.
         with give_up_on_slow_count(using):
             groups, count = fetch_failure_groups(HOUR, max_failures=MAX_GROUPED_FAILURES, using=using)
-    return groups
+            return groups, count == MAX_GROUPED_FAILURES
+    return groups, count == MAX_SCANNED_ROWS
 
 
 def _count_recent_rejections(using: str) -> dict[str, int]:

@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from .. import conf
 from ..constants import (
     ALL_QUEUES,
+    CANCELLATION_KINDS,
     EXTERNAL_ATTEMPT_HEADER,
     EXTERNAL_ID_HEADER,
     MAX_ID,
@@ -461,7 +462,8 @@ def format_failure_cause(exception_class: str, kind: str) -> str:
 # Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
 # backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
 # was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
-# EXISTS would let the planner scan the table in the hope of an early match.
+# EXISTS would let the planner scan the table in the hope of an early match. Cancellations are sorted last instead of
+# being filtered out, so that all_rows is returned even if there is no other group.
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at, f.job_id,
            left(f.message, 200),
@@ -479,7 +481,8 @@ FAILURE_GROUPS = f"""
         FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
               WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
         WHERE created_at > statement_timestamp() - %(over)s::interval
-        GROUP BY task, exception_class, kind ORDER BY count(*) DESC, max(id) DESC LIMIT %(groups)s
+        GROUP BY task, exception_class, kind
+        ORDER BY kind = ANY (%(cancellations)s), count(*) DESC, max(id) DESC LIMIT %(groups)s
     ) AS recent JOIN django_pgqueue_failure AS f ON f.id = recent.newest
     ORDER BY recent.count DESC, recent.newest DESC
 """
@@ -493,16 +496,17 @@ def fetch_failure_groups(
     max_groups: int = MAX_FAILURE_GROUPS,
     before: int = MAX_ID,
 ) -> tuple[list[FailureGroup], int]:
-    """Group the failures of the last `period` by task and cause.
+    """Group the failures of the last `period` by task and cause, leaving out cancellations.
 
-    Return the groups, largest first, and the total number of failures. To keep the query fast, only the
+    Return the groups, largest first, and the number of rows, with cancellations. To keep the query fast, only the
     newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
     with atomic_without_jit(using):
-        rows = fetch_all(FAILURE_GROUPS, params, using)
+        rows = fetch_all(FAILURE_GROUPS, {**params, "cancellations": list(CANCELLATION_KINDS)}, using)
     names = FailureGroup.__dataclass_fields__
     groups = [FailureGroup(**dict(zip(names, columns, strict=True))) for *columns, _total in rows]
+    groups = [group for group in groups if group.kind not in CANCELLATION_KINDS]
     return groups, next((int(total) for *_, total in rows), 0)
 
 

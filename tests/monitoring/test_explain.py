@@ -84,6 +84,7 @@ def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
     ]
     operations.cancel(job_id, by="anna")
     assert get_history_summary(job_id)[1] == "anna requested cancellation at T."
+    assert get_history_summary(job_id, events=False)[1] == "Cancellation was requested at T."
     expire(job_id)
     assert (
         get_history_summary(job_id)[0]
@@ -100,9 +101,9 @@ def test_explanation_of_finished_job_shows_outcome() -> None:
     assert get_history_summary(not_retried, failures=False) == ["Failed at T."]
     cancelled = new_job()
     operations.cancel(cancelled, by="anna")
-    assert get_history_summary(cancelled) == ["Cancelled at T, as requested by anna at T."]
+    assert get_history_summary(cancelled) == ["Cancelled at T by anna."]
     Event.objects.all().delete()
-    assert get_history_summary(cancelled) == ["Cancelled at T, as requested by an unknown user at T."]
+    assert get_history_summary(cancelled) == ["Cancelled at T."]
 
 
 def test_automatic_cancellation_shows_recorded_reason() -> None:

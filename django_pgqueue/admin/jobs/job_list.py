@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ...constants import (
+    CANCELLATION_KINDS,
     EXTERNAL_ID_HEADER,
     UNFINISHED_STATES,
     WAITING_STATES,
@@ -329,7 +330,8 @@ def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     if note := getattr(job, "postponement_error", None):
         yield "error", _render_shortened_line(note)
     elif error := getattr(job, "last_error", None):
-        yield "error", _render_shortened_line(_format_error(**error))
+        variant = "cancellation" if error["kind"] in CANCELLATION_KINDS else "error"
+        yield variant, _render_shortened_line(_format_error(**error))
     if job.state == State.RUNNING:
         lease = format_html(_("lease: {}"), display.lease_time_left(job))
         yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", display.last_worker(job), lease)

@@ -515,5 +515,5 @@ def _format_history_entry_details(entry: HistoryEntry, tracebacks: bool) -> Iter
     for text in (entry.detail, entry.traceback if tracebacks else ""):
         yield from map(escape_unprintable, text.splitlines())
     if tracebacks and entry.log:
-        yield "Log:"
+        yield "Log (times in UTC):"
         yield from (f"  {escape_unprintable(line)}" for line in entry.log.splitlines())

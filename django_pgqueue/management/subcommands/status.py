@@ -301,7 +301,7 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
     summary = f"{sum(group.count for group in overview.failures):,}"
     if overview.more_failures or len(rows) == MAX_FAILURE_GROUPS:
         summary = f"{summary} or more"
-    heading = _format_heading("FAILURES IN THE LAST HOUR", summary if rows else "none")
+    heading = _format_heading("FAILURES IN THE LAST HOUR", "none" if summary == "0" else summary)
     return StatusReportSection(heading=heading, header=header, rows=_truncate_rows(rows, MAX_DETAIL_ROWS))
 
 
