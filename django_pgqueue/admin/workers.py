@@ -79,9 +79,7 @@ def package_version(worker: WorkerRow) -> str:
 @admin.display(description=gettext_lazy("host"))
 def host_and_pid(worker: WorkerRow) -> str:
     """Show the worker's host and process ID."""
-    return format_html(
-        '{} <span class="pgqueue-quiet">{}\xa0{}</span>', worker.host, _("pid"), str(worker.pid)
-    )
+    return format_html('{} <span class="pgqueue-quiet">{} {}</span>', worker.host, _("pid"), str(worker.pid))
 
 
 @admin.display(description=gettext_lazy("last seen"))

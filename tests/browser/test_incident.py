@@ -70,13 +70,13 @@ def test_dashboard_shows_alert_for_hung_job_that_blocks_other_jobs(checker: Page
         started_at=start, last_attempted_at=start, lease_until=now + timedelta(minutes=5),
     )  # fmt: skip
     Job.objects.bulk_create(Job(**fields, state="blocked") for _ in range(40))
-    follow_alert(checker, r"limit exports for 2\d\xa0min.*blocking 40 jobs")
+    follow_alert(checker, r"limit exports for 2\d\smin.*blocking 40 jobs")
     assert checker.page.url.endswith(f"/job/{hung.pk}/change/")
 
 
 def test_overdue_schedule_without_workers_is_on_first_screen(checker: PageChecker) -> None:
     Schedule.objects.create(**NIGHTLY, next_run_at=timezone.now() - timedelta(hours=1))
-    follow_alert(checker, r"overdue by 1\xa0h.*nightly summary")
+    follow_alert(checker, r"overdue by 1\sh.*nightly summary")
     assert "nightly summary" in checker.page.inner_text("#result_list")
 
 
@@ -85,7 +85,7 @@ def test_nightly_job_that_failed_two_hours_ago_is_on_first_screen(checker: PageC
     job = Job.objects.create(task=NIGHTLY["task"], state="failed", generation=1, attempts=1, finished_at=at)
     Failure.objects.create(job=job, generation=1, kind="error", message="The disk is full", created_at=at)
     Schedule.objects.create(**NIGHTLY, last_job_id=job.pk, last_run_at=at, next_run_at=at + timedelta(days=1))
-    follow_alert(checker, r"nightly summary.*failed 2\xa0h")
+    follow_alert(checker, r"nightly summary.*failed 2\sh")
     assert "The disk is full" in checker.page.inner_text("#content")
 
 
