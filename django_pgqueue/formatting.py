@@ -17,7 +17,7 @@ UNIT_SEPARATOR = ContextVar("pgqueue_unit_separator", default=" ")
 
 
 def attach_units(text: str) -> str:
-    """Keep each number in `text` on the same line as the word after it."""
+    """In the admin, keep each number in `text` on the same line as the word after it."""
     return re.sub(r"(?<=\d) ", UNIT_SEPARATOR.get(), text)
 
 

@@ -77,14 +77,15 @@ def _format_traceback(error: BaseException, stack: Sequence[FrameSummary]) -> st
     """Format an exception as Python does, but trim its stack and those of its chained and grouped exceptions."""
     summary = traceback.TracebackException.from_exception(error, compact=True)
     summary.stack[:] = stack or summary.stack
-    chain = [summary]
-    for current in chain:
+    pending = [(summary, False)]
+    while pending:
+        current, is_cancellation = pending.pop()
         del current.stack[: _count_leading_worker_frames([frame.filename for frame in current.stack])]
-        chain += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
-    # The frames that deliver a cancellation, such as the signal handler's, say nothing about the task.
-    if any(next(each.format_exception_only()).startswith(CANCELLATION_CLASSES) for each in chain):
-        for each in chain:
-            each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_PACKAGE_PREFIX)]
+        is_cancellation |= next(current.format_exception_only()).startswith(CANCELLATION_CLASSES)
+        if is_cancellation:  # Omit the frames that delivered it, and those of the query that it ended.
+            current.stack[:] = [f for f in current.stack if not f.filename.startswith(_PACKAGE_PREFIX)]
+        related = (current.__cause__, current.__context__, *(current.exceptions or ()))
+        pending += [(each, is_cancellation) for each in related if each]
     return "".join(summary.format())
 
 

@@ -16,6 +16,7 @@ from django.core.management import call_command
 import django_pgqueue
 from django_pgqueue import task
 from django_pgqueue.compat import TASKS_PACKAGE
+from django_pgqueue.formatting import format_duration
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.tracebacks import format_exception_as_text, format_plain_stack
@@ -173,3 +174,12 @@ def test_traceback_is_rendered_once_for_failure_row_and_log(
     _, text = handler.seen
     assert text.endswith(Failure.objects.get().traceback.rstrip())
     assert rendered == ["no such order\nand a second line"]
+
+
+def test_error_after_a_cancellation_keeps_the_frames_of_the_package() -> None:
+    with pytest.raises(AttributeError) as caught:
+        try:
+            raise asyncio.CancelledError
+        finally:
+            format_duration(None)
+    assert "in format_duration" in format_exception_as_text(caught.value).traceback

@@ -353,13 +353,13 @@ def format_readable_json(value: Any) -> str:
 
 
 def set_current_request(request: HttpRequest) -> None:
-    """Store the current request, which determines the admin site and permissions used for links."""
+    """Store the current request, which determines the site and permissions for links, and enable no-break spaces."""
     _request.set(request)
     UNIT_SEPARATOR.set("\N{NO-BREAK SPACE}")
 
 
 def clear_current_request(**signal: Any) -> None:
-    """Clear the stored request when the `request_finished` signal is sent."""
+    """Undo `set_current_request()` when the `request_finished` signal is sent."""
     _request.set(None)
     UNIT_SEPARATOR.set(" ")
 

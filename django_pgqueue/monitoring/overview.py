@@ -53,7 +53,7 @@ class Overview:
         rejected_completions: The last hour's rejected completions, among the newest 2,000 rejections.
         more_rejections: Whether the last hour may have further rejections.
         workers: The registered workers, most recently seen first.
-        failures: The last hour's failures, grouped by task and cause.
+        failures: The last hour's failures, without cancellations, grouped by task and cause.
         more_failures: Whether `failures` covers only the newest of the hour's failures.
         snapshot: The database's oldest snapshot, which holds back VACUUM.
         problems: The problems found, critical problems first.

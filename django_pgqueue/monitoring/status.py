@@ -498,8 +498,8 @@ def fetch_failure_groups(
 ) -> tuple[list[FailureGroup], int]:
     """Group the failures of the last `period` by task and cause, leaving out cancellations.
 
-    Return the groups, largest first, and the number of rows, with cancellations. To keep the query fast, only the
-    newest `max_failures` failures with an ID below `before` are read.
+    Return the groups, largest first, and the number of rows, including cancellations. To keep the query fast, only
+    the newest `max_failures` failures with an ID below `before` are read.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
     with atomic_without_jit(using):

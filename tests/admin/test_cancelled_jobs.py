@@ -95,8 +95,11 @@ def test_retried_job_does_not_call_its_cancelled_attempt_failed(db: None) -> Non
 
 
 @pytest.mark.django_db(transaction=True)
-def test_status_does_not_deny_failures_beyond_a_scan_of_only_cancellations(
-    make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_summaries_do_not_deny_failures_beyond_a_scan_of_only_cancellations(
+    superuser_client: Client,
+    make_job: Callable[..., Job],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_SCANNED_ROWS", 2)
     monkeypatch.setattr("django_pgqueue.monitoring.overview.MAX_GROUPED_FAILURES", 1)
@@ -104,6 +107,7 @@ def test_status_does_not_deny_failures_beyond_a_scan_of_only_cancellations(
     create_failure(make_job("cancelled"), kind="cancelled")
     call_command("pgqueue", "status")
     assert "FAILURES IN THE LAST HOUR  0 or more" in capsys.readouterr().out
+    assert "Only the newest failures" in superuser_client.get("/admin/django_pgqueue/").text
 
 
 def test_interrupted_query_is_located_in_the_task_instead_of_the_compiled_driver(

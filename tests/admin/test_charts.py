@@ -46,10 +46,10 @@ def test_charts_combine_all_queues_for_selected_period(superuser_client: Client,
     create_stats(5 * HOURS, claimed=10, done=10, wait_seconds=5, wait_max=2)
     create_stats(25 * HOURS, claimed=99, done=99, wait_seconds=99, wait_max=1)
     for period in ("hour", "invalid"):
-        assert read_chart_tables(superuser_client, period) == [[["6", "4", "2"]], [["4.0 s", "1.5 s"]]]
+        assert read_chart_tables(superuser_client, period) == [[["6", "4", "2"]], [["4.0\xa0s", "1.5\xa0s"]]]
     assert read_chart_tables(superuser_client, "day") == [
         [["6", "4", "2"], ["20", "0", "0"]],
-        [["4.0 s", "1.5 s"], ["2.0 s", "0.5 s"]],
+        [["4.0\xa0s", "1.5\xa0s"], ["2.0\xa0s", "0.5\xa0s"]],
     ]
 
 

@@ -58,4 +58,4 @@ def test_explain_prints_lines_with_the_tracebacks(failure: Failure) -> None:
 def test_each_log_heading_names_the_time_zone(failure: Failure, superuser_client: Client) -> None:
     counts = {f"{JOBS}{failure.job_id}/change/": 3, reverse(f"{FAILURES}_change", args=[failure.pk]): 1}
     for url, count in counts.items():
-        assert superuser_client.get(url).text.count("Log (times in UTC)") == count
+        assert superuser_client.get(url).text.count("(times in UTC)") == count
