@@ -63,7 +63,10 @@ def test_every_job_starts_exactly_once_among_three_workers(harness: ProcessHarne
 @pytest.mark.parametrize("isolation", ["REPEATABLE_READ", "SERIALIZABLE"])
 def test_strict_isolation_level_does_not_lose_or_repeat_jobs(harness: ProcessHarness, isolation: str) -> None:
     workers = [
-        harness.worker("--lease", "30", settings={"isolation": isolation}, wait=False) for _ in range(2)
+        harness.worker(
+            "--lease", "30", settings={"isolation": isolation}, faults="keep-prefetched", wait=False
+        )
+        for _ in range(2)
     ]
     harness.wait_until_registered(*workers)
     harness.enqueue_many("noop", 500)

@@ -249,7 +249,8 @@ def test_each_job_runs_once_with_any_task_and_connection_settings(
     harness: ProcessHarness, task: str, flags: list[str], settings: dict[str, Any], reserves: bool
 ) -> None:
     harness.enqueue_many(task, 200, max_attempts=1)
-    harness.worker(*flags, settings=settings)
+    # A long wait or a late heartbeat would release jobs. Without those, a second generation means a failed start.
+    harness.worker(*flags, "--lease", "60", settings=settings, faults="keep-prefetched")
     harness.wait_all_done(200)
     assert harness.count(JOBS, "generation = 1 AND attempts = 1") == len(harness.notes("ran")) == 200
     assert (harness.count(JOBS, "result = 'true'") > 0) == reserves

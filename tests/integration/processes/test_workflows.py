@@ -12,7 +12,7 @@ WORKFLOW_TASKS = "tests.integration.processes.workflow_tasks"
 @pytest.mark.nightly
 def test_workflow_collects_results_of_ten_thousand_parallel_jobs(harness: ProcessHarness) -> None:
     width = 10_000
-    harness.worker("--lease", "30")
+    harness.worker("--lease", "30", faults="keep-prefetched")
     harness.enqueue(f"{WORKFLOW_TASKS}.enqueue_wide", width)
     harness.wait_note("collected", seconds=120)
     harness.wait_all_done(width + 3)
