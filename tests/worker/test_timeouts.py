@@ -1,5 +1,6 @@
 """Tests for the grace period after a timeout, and for the subprocesses of jobs that are stopped."""
 
+import json
 import linecache
 import os
 import signal
@@ -8,6 +9,7 @@ import sys
 import psutil
 import pytest
 
+from django_pgqueue import operations
 from django_pgqueue.tracebacks import find_task_line
 from tests.support.harness import ProcessHarness
 from tests.worker.tools import get_effects
@@ -101,6 +103,10 @@ def test_task_that_returns_late_is_done_only_in_a_thread_and_unless_transactiona
     assert harness.sql(totals) == [{"done": int(is_done), "failed": 2 - is_done}]
 
 
+def build_payload(*, timeout: float) -> str:
+    return json.dumps({"args": [], "kwargs": {}, "using": {"timeout": timeout}})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "name"), [("threads", "charge_late"), ("threads", "acharge_late"), ("processes", "acharge_late")]
@@ -108,8 +114,16 @@ def test_task_that_returns_late_is_done_only_in_a_thread_and_unless_transactiona
 def test_side_effect_that_returns_late_is_saved_before_the_timeout_is_raised(
     harness: ProcessHarness, pool: str, name: str
 ) -> None:
-    job = harness.enqueue(f"{TASKS}.{name}", max_attempts=2)
-    harness.worker("--pool", pool, "--concurrency", "1")
+    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
+    for seconds in (0.7, 3, 15):  # On a busy machine, a job can time out before it calls the service.
+        job = harness.enqueue(f"{TASKS}.{name}", max_attempts=2, payload=build_payload(timeout=seconds))
+        harness.wait_state(job, "scheduled")
+        if harness.notes("called"):
+            break
+    assert harness.notes("called", job)
+    # The second attempt must have enough time to start and to read the saved result.
+    harness.sql("UPDATE django_pgqueue_job SET payload = %s WHERE id = %s", build_payload(timeout=30), job)
+    assert operations.run_now(job)
     harness.wait(lambda: harness.job(job)["finished_at"], "the job has finished")
     assert (len(harness.notes("called")), harness.failures(job)) == (1, TIMEOUT_FAILURES)
     assert harness.job(job)["result"] == "receipt"

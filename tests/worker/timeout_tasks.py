@@ -12,12 +12,13 @@ from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 from django.template import Context, Engine
 
-from django_pgqueue import JobContext, JobTimeout, task
+from django_pgqueue import Backoff, JobContext, JobTimeout, task
 from django_pgqueue.log import CURRENT_JOB
 from tests.integration.processes.notes import note, wait_for_gate
 from tests.worker.tasks import insert_effect
 
 OPTIONS = {"takes_context": True, "timeout": timedelta(seconds=0.7), "timeout_grace": timedelta(minutes=5)}
+LONG_BACKOFF = Backoff(base=timedelta(hours=1))  # The test decides when the retry starts.
 
 
 class SoftTimeout(Exception):
@@ -127,12 +128,12 @@ def complete_late(context: JobContext) -> None:
     call_slow_service(context)
 
 
-@task(**OPTIONS)
+@task(**OPTIONS, backoff=LONG_BACKOFF)
 def charge_late(context: JobContext) -> str:
     return context.once("charge", call_slow_service, context)
 
 
-@task(**OPTIONS)
+@task(**OPTIONS, backoff=LONG_BACKOFF)
 async def acharge_late(context: JobContext) -> str:
     return await context.aonce("charge", call_slow_service, context)
 
