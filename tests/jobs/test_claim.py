@@ -17,7 +17,7 @@ from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.plans.explain import explain
 from tests.support.holding import disconnect_at_commit
-from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
+from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -384,3 +384,39 @@ def test_job_that_can_expire_is_not_prefetched():
     plain, expiring, _ = new_job(), int(succeed.using(expires=timedelta(hours=1)).enqueue().id), new_job()
     assert claimed_ids(size=ClaimSize(limit=3, free_slots=0)) == [plain]
     assert claimed_ids(size=ClaimSize(limit=1, free_slots=1)) == [expiring]
+
+
+def test_only_jobs_that_need_isolation_count_towards_its_maximum():
+    healthy, suspect, _ = new_job(), new_job(needs_isolation=True), new_job(needs_isolation=True)
+    assert claimed_ids(size=ClaimSize(limit=3, max_isolated=1)) == [healthy, suspect]
+
+
+def test_claim_with_job_ids_takes_no_other_job():
+    _, selected = new_jobs(2)
+    assert claimed_ids(selection=JobSelection(only_ids=[selected]), size=ClaimSize(limit=2)) == [selected]
+
+
+def test_queue_without_ready_jobs_is_not_listed():
+    for queue, state in (("a", "done"), ("b", "ready"), ("c", "scheduled"), ("d", "ready")):
+        new_job(queue=queue, state=state)
+    assert claim.get_queues_with_ready_jobs(using="default") == ["b", "d"]
+
+
+def test_job_that_is_no_longer_running_has_no_orphaned_lease():
+    new_jobs(2)
+    consumer.complete(claim_one("A"))
+    consumer.release(claim_one("A"))
+    assert claim.find_orphaned_leases(worker="A", known=(), lease=LONG, using="default") == []
+
+
+def test_claim_that_can_take_no_job_runs_no_query(django_assert_num_queries):
+    with django_assert_num_queries(0):
+        assert claimed_ids(selection=JobSelection(queues=[])) == []
+        assert claimed_ids(selection=JobSelection(queues=["default"]), size=ClaimSize(limit=0)) == []
+        assert reclaim.reclaim(worker="A", limit=0) == []
+
+
+def test_claim_starts_after_the_cursor():
+    lower, at_cursor, later, _ = (new_job(priority=priority) for priority in (-1, 0, 0, 1))
+    selection = JobSelection(after={"default": (0, at_cursor)})
+    assert claimed_ids(selection=selection, size=ClaimSize(limit=4)) == [later, lower]

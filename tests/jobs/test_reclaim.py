@@ -11,6 +11,7 @@ from django_pgqueue import operations
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure
+from testproject import consumer
 from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs, row
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
@@ -72,3 +73,37 @@ def test_reclaim_records_lease_expired_failure(lease):
     assert failure.message == "The lease expired; the job was claimed again."
     assert failure.lease_expired_at < failure.created_at
     assert job_before.attempts == 1
+
+
+def test_reclaim_with_job_ids_takes_no_other_job():
+    """The other job may still be in its grace period."""
+    other, selected = new_jobs(2)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
+    expire(other, selected)
+    assert [lease.job_id for lease in reclaim.reclaim(worker="B", only_ids=[selected], limit=2)] == [selected]
+
+
+def test_lost_lease_of_another_job_does_not_cause_isolation(lease):
+    expire_and_reclaim(lease)
+    new_job(attempts=1)
+    assert not expire_and_reclaim(claim_one()).needs_isolation
+
+
+def test_first_lost_lease_after_a_manual_retry_does_not_cause_isolation(lease):
+    consumer.fail(expire_and_reclaim(lease), ValueError(), delay=None)
+    operations.retry(lease.job_id)
+    assert not expire_and_reclaim(claim_one()).needs_isolation
+
+
+@pytest.mark.parametrize("field", ["job_id", "generation", "claimed"])
+def test_scan_ignores_an_expired_lease_only_if_the_worker_holds_that_claim(lease, field):
+    expire(lease.job_id)
+    other = lease._replace(**{field: getattr(lease, field) + 1})
+    params = {"queues": None, "excluded_queues": (), "using": "default"}
+    assert not reclaim.has_expired_leases(held=[lease.key], **params)
+    assert reclaim.has_expired_leases(held=[other.key], **params)
+
+
+def test_scan_ignores_a_reclaimable_job_in_another_queue(lease):
+    expire(lease.job_id)
+    assert not reclaim.has_expired_leases(queues=["other"], excluded_queues=(), held=(), using="default")

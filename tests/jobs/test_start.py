@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
-from django_pgqueue.constants import FencingMode, Verdict
+from django_pgqueue.constants import MAX_GENERATION, FencingMode, Verdict
 from django_pgqueue.db.session_state import get_session, watch_session
 from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.finish import check_which_outcomes_were_saved, save_outcomes
@@ -75,6 +75,11 @@ def test_prefetch_reserves_only_new_jobs_that_cannot_spare_an_attempt():
         (plain, 1, False, 1),
         (expiring, 1, True, 0),
     ]
+
+
+def test_job_with_an_expiry_time_is_not_reserved_after_its_first_attempt():
+    """A reservation would reset the job's attempts."""
+    assert reserve(attempts=1, max_attempts=5, expires_at=timezone.now() + timedelta(hours=1)) == []
 
 
 def test_claim_without_prefetch_counts_the_attempt():
@@ -326,6 +331,13 @@ def test_cancelled_job_of_dead_worker_has_no_failure(caplog):
     assert finalize_and_report() == 1
     assert (row(lease.job_id).state, Failure.objects.count()) == ("cancelled", 0)
     assert "expired before the job started" in caplog.text
+
+
+def test_reserved_job_that_fails_at_the_maximum_generation_records_the_reason():
+    (lease,) = reserve(generation=MAX_GENERATION - 1)
+    expire(lease.job_id)
+    assert finalize_and_report() == 1
+    assert "cannot be claimed again" in Failure.objects.get().message
 
 
 def test_reservation_is_not_explained_as_a_run():

@@ -155,6 +155,12 @@ def test_locked_row_does_not_block_expiry_of_others() -> None:
     assert [row(job_id).state for job_id in (locked, free)] == ["ready", "cancelled"]
 
 
+def test_batch_is_limited_to_the_jobs_that_expired_first() -> None:
+    later, earlier = new_job(expires_at=timezone.now() - HOUR), new_job(expires_at=PAST)
+    assert expire.JobExpirer(using="default").run_once(limit=1) == 1
+    assert [row(job_id).state for job_id in (later, earlier)] == ["ready", "cancelled"]
+
+
 def test_invalid_expires_option_raises() -> None:
     with pytest.raises(
         InvalidTask, match=r"expires \(1:00:00, measured from enqueueing\) must be longer than run_after"

@@ -1,6 +1,7 @@
 """Tests for finishing jobs whose lease expired and that must not be reclaimed."""
 
 import pytest
+from django.db import connection, transaction
 
 from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
@@ -8,7 +9,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
-from tests.support.tools import expire, new_jobs, only_rejection, row
+from tests.support.tools import expire, new_jobs, only_rejection, row, session
 from tests.support.writes import WRITES, every_write
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
@@ -53,3 +54,14 @@ def test_worker_cannot_write_to_job_cancelled_after_its_lease_expired(action, le
     rejection = only_rejection(lease.job_id)
     assert (rejection.action, rejection.seen_state) == (action, "cancelled")
     assert rejection.late_by is not None
+
+
+def test_locked_exhausted_job_is_skipped_without_waiting():
+    """The job's worker may be renewing the lease or completing the job."""
+    locked, free = new_jobs(2, max_attempts=1)
+    claim.claim(worker="A", size=ClaimSize(limit=2))
+    expire(locked, free)
+    with session() as owner, transaction.atomic(), connection.cursor() as cursor:
+        owner.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR NO KEY UPDATE", [locked])
+        cursor.execute("SET LOCAL lock_timeout = '5s'")
+        assert [job.job_id for job in maintenance_expire.finalize_exhausted_jobs()] == [free]

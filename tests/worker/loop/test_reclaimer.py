@@ -25,7 +25,7 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from testproject import consumer
 from tests.support.harness import ProcessHarness
-from tests.support.tools import claim_one, expire, new_job, new_jobs, row
+from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
 from tests.worker.factories import make_claimed_job
 
 
@@ -138,6 +138,19 @@ def test_workers_get_time_to_renew_leases_after_job_table_is_unlocked(harness: P
     assert not advance_and_reclaim(reclaimer, clock, after=10)
     assert not advance_and_reclaim(reclaimer, clock, after=2.9)
     assert advance_and_reclaim(reclaimer, clock, after=5)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_grace_period_starts_only_after_the_jobs_row_is_unlocked(clock) -> None:
+    """The owner cannot renew the lease while another transaction locks the row."""
+    new_job()
+    expire(claim_one("owner").job_id)
+    reclaimer = make_reclaimer()
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_job FOR NO KEY UPDATE")
+        assert not advance_and_reclaim(reclaimer, clock, after=0)
+    assert not advance_and_reclaim(reclaimer, clock, after=10)
+    assert advance_and_reclaim(reclaimer, clock, after=1)
 
 
 @pytest.mark.django_db(transaction=True)
