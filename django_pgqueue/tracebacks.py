@@ -82,7 +82,7 @@ def _format_traceback(error: BaseException, stack: Sequence[FrameSummary]) -> st
         current, is_cancellation = pending.pop()
         del current.stack[: _count_leading_worker_frames([frame.filename for frame in current.stack])]
         is_cancellation |= next(current.format_exception_only()).startswith(CANCELLATION_CLASSES)
-        if is_cancellation:  # Omit the frames that delivered it, and those of the query that it ended.
+        if is_cancellation:  # Omit this package's frames, which only delivered it, here and in its causes.
             current.stack[:] = [f for f in current.stack if not f.filename.startswith(_PACKAGE_PREFIX)]
         related = (current.__cause__, current.__context__, *(current.exceptions or ()))
         pending += [(each, is_cancellation) for each in related if each]

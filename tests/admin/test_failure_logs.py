@@ -59,3 +59,4 @@ def test_each_log_heading_names_the_time_zone(failure: Failure, superuser_client
     counts = {f"{JOBS}{failure.job_id}/change/": 3, reverse(f"{FAILURES}_change", args=[failure.pk]): 1}
     for url, count in counts.items():
         assert superuser_client.get(url).text.count("(times in UTC)") == count
+    assert "Log of that attempt" in superuser_client.get(f"{JOBS}{failure.job_id}/change/").text

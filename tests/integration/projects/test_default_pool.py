@@ -289,7 +289,7 @@ def test_memory_is_not_blamed_if_the_worker_has_killed_the_child(site: Project) 
     enqueue(site, "hang_up")
     site.manage("runworker", "--batch", "-c1")
     ((message,),) = site.sql("SELECT message FROM django_pgqueue_failure")
-    assert message == "the process that ran the job stopped responding, and was killed by the worker"
+    assert message == "the process that ran the job stopped responding, and was killed by SIGKILL"
 
 
 @linux_only
