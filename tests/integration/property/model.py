@@ -105,6 +105,8 @@ class Job:
             self.failures.append((self.generation, kind))
         if action == "release":
             self.attempts = max(self.attempts - 1, 0)
+        if (action, state) != ("release", "ready"):
+            self.expires = None  # The job has started, even if a snooze refunds its attempt.
         if state in ("ready", "scheduled"):
             if self.cancel_requested:
                 state = "cancelled"
