@@ -16,6 +16,12 @@ from django_pgqueue.models import Job
 JOBS = "/admin/django_pgqueue/job/"
 
 
+@pytest.fixture(autouse=True)
+def extend_action_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an action on thousands of jobs finish on a busy machine. Tests of the limit set their own."""
+    monkeypatch.setattr("django_pgqueue.admin.jobs.actions.REQUEST_TIME_LIMIT", timedelta(minutes=5))
+
+
 @pytest.fixture
 def discover_test_tasks(settings: Any, request: pytest.FixtureRequest) -> None:
     """Let the admin's forms find the tasks that the test's module defines or imports."""

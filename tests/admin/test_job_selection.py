@@ -361,8 +361,9 @@ def test_one_customers_flood_is_cancelled_exactly(
             [export.module_path, state],
         )
         cursor.execute("ANALYZE django_pgqueue_job")
-    # Whether these searches finish within the default limit depends on the machine's speed.
+    # Whether these searches finish within the default limits depends on the machine's speed.
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))
+    monkeypatch.setattr("django_pgqueue.admin.timeouts.STATEMENT_TIMEOUT", timedelta(minutes=5))
     if finished:
         assert "Cancel 12,000 jobs?" in get_page_text(
             select_all(superuser_client, f"?task={export.module_path}&q=customer_id=4")
