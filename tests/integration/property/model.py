@@ -26,6 +26,7 @@ class Job:
     limit_key: str | None = None
     expires: str | None = None
     due: bool = False
+    has_start_time: bool = False
     generation: int = 0
     attempts: int = 0
     workers: list[str] = field(default_factory=list)
@@ -52,7 +53,7 @@ class Job:
     @property
     def unique_key_applies(self) -> bool:
         """Whether the unique key is enforced while the job is unfinished."""
-        return not (self.until_start and self.generation)
+        return not (self.until_start and self.has_start_time)
 
     @property
     def is_active(self) -> bool:
@@ -72,6 +73,7 @@ class Job:
 
     def claim(self, worker: str) -> None:
         self.state, self.expired = "running", False
+        self.has_start_time = True
         self.generation += 1
         self.attempts += 1
         self.workers.append(worker)

@@ -110,7 +110,7 @@ class PolicyStateMachine(JobStateMachine):
             request.priority,
             request.max_attempts,
         )
-        holder.until_start = until_start and not holder.generation
+        holder.until_start = until_start and not holder.has_start_time
         holder.limit_key, holder.expires = limit, "later" if drawn["expires"] else None
         holder.attempts, holder.due, holder.result = 0, False, None
         holder.state = "scheduled" if drawn["later"] else holder.state_when_due
@@ -207,7 +207,7 @@ class PolicyStateMachine(JobStateMachine):
         late = [job for job in self.jobs.values() if job.is_late]
         assert self.run_on(number, cancel_expired_jobs) == len(late)
         for job in late:
-            job.state = "cancelled"
+            job.state, job.has_start_time = "cancelled", False
 
     @requires_job(*WAITING)
     @rule(number=sessions, pick=picks, later=st.booleans())
