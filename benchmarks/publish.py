@@ -187,8 +187,8 @@ def render_readme(results: Results) -> str:
     cores = results.facts["CPU"].rpartition(", ")[2]
     return (
         f"On {cores}, one worker with default settings ran about {rate:,.0f} short jobs per second, so your tasks "
-        f"will usually set the pace. An idle worker starts a job in {pick_up['pgqueue']:.0f} ms, against "
-        f"{pick_up['celery']:.0f} ms for Celery with Redis and {pick_up['pgqueuer']:.0f} ms for PgQueuer. "
+        f"will usually set the pace. An idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
+        f"{pick_up['celery']:.1f} ms for Celery with Redis and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
         f"Very short Celery tasks without `acks_late` run on this queue at {min(shares):.0%} to {max(shares):.0%} of "
         "their speed on Redis (with two children and persistent connections)."
     )
