@@ -21,6 +21,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `keep-prefetched`: Release a prefetched job after it has waited 600 seconds for a slot, instead of five.
 - `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
 - `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
+- `print-iterations`: Print a line for each iteration of the worker loop.
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
 - `short-runaway`: Stop the worker after a terminated job has computed for 0.2 seconds.
 - `short-idle-timeout`: Close idle job connections after half a second.
@@ -110,6 +111,8 @@ class ProcessesConfig(AppConfig):
                 replace_attribute(processes, fault.removeprefix("shorten-"), 1.0)
         if "late-cancellation" in FAULTS:
             notice_cancellations_only_during_commits()
+        if "print-iterations" in FAULTS:
+            print_loop_iterations()
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
         if "own-switch-interval" in FAULTS:
@@ -186,6 +189,18 @@ def record_finished(task_result: Any, **kwargs: Any) -> None:
     from .notes import note
 
     note("finished", job=int(task_result.id), status=str(task_result.status))
+
+
+def print_loop_iterations() -> None:
+    from django_pgqueue.worker.loop.loop import WorkerLoop
+
+    run_iteration = WorkerLoop._run_iteration
+
+    def print_and_run(self: WorkerLoop) -> None:
+        os.write(sys.stdout.fileno(), b"Loop iteration\n")
+        run_iteration(self)
+
+    replace_attribute(WorkerLoop, "_run_iteration", print_and_run)
 
 
 def slow_down_reporter() -> None:

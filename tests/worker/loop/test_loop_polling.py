@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from datetime import timedelta
 
-import psutil
 import pytest
 
 from django_pgqueue.worker.polling import MIN_POLL_SECONDS, PollBackoff
@@ -42,7 +41,7 @@ def test_poll_interval_never_gets_stuck_at_zero() -> None:
 
 @pytest.mark.slow
 def test_draining_worker_does_not_busy_loop_on_expired_jobs(harness: ProcessHarness) -> None:
-    worker = harness.worker("--lease", "1")
+    worker = harness.worker("--lease", "1", faults="print-iterations")
     held = harness.enqueue("hold", "end")
     harness.wait_note("started", held)
     deadline = time.monotonic() + 2
@@ -51,11 +50,9 @@ def test_draining_worker_does_not_busy_loop_on_expired_jobs(harness: ProcessHarn
         time.sleep(0.05)
     worker.stop()
     worker.wait_for_output("Stopping")
-    process = psutil.Process(worker.pid)
-    before = process.cpu_times()
+    before = worker.output.count("Loop iteration")
     time.sleep(2)
-    after = process.cpu_times()
-    assert after.user + after.system - before.user - before.system < 0.2
+    assert 0 < worker.output.count("Loop iteration") - before < 100
     harness.open("end")
     assert worker.wait() == 0
 
