@@ -328,6 +328,12 @@ def get_backend_queues(alias: str) -> set[str]:
     return set(_get_raw_queues_setting(alias)) if get_queues_setting_error(alias) is None else set()
 
 
+def get_allowed_queues() -> set[str]:
+    """Return the QUEUES of all backends; an empty set means that any queue name is allowed."""
+    listed = [get_backend_queues(alias) for alias in backend_aliases()]
+    return set().union(*listed) if all(listed) else set()
+
+
 def get_queues_setting_error(alias: str) -> str | None:
     """Return an error message if a backend's QUEUES setting is invalid, otherwise None.
 

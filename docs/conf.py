@@ -55,7 +55,25 @@ class ValidSignatures:
         return signatures
 
 
+# Only the package creates these objects, so the arguments of their constructors are private.
+PRIVATE_CONSTRUCTORS = {
+    "Attempt",
+    "Attempts",
+    "EnqueueCall",
+    "JobContext",
+    "OperationResult",
+    "PgTask",
+    "RunningAttempt",
+}
+
+
+def hide_private_constructor(app, what, name, obj, options, signature, return_annotation):
+    if what == "class" and obj.__name__ in PRIVATE_CONSTRUCTORS:
+        return "", None
+
+
 def setup(app):
+    app.connect("autodoc-process-signature", hide_private_constructor)
     for name, directive in (("class", PyClasslike), ("function", PyFunction), ("method", PyMethod)):
         subclass = type(directive.__name__, (ValidSignatures, directive), {})
         app.add_directive_to_domain("py", name, subclass, override=True)

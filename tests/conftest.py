@@ -285,3 +285,9 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 def long_count_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a busy machine from turning counts into "unknown"."""
     monkeypatch.setattr("django_pgqueue.monitoring.counts.COUNT_TIMEOUT", timedelta(minutes=1))
+
+
+@pytest.fixture(autouse=True)
+def forget_logged_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each test see the warnings that a process logs only once."""
+    monkeypatch.setattr("django_pgqueue.log._logged_warnings", {})

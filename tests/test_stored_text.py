@@ -39,7 +39,7 @@ def test_release_after_retry_of_done_job_is_rejected(reword: Reword, is_claimed_
     job_id = new_job()
     lease = claim_one()
     consumer.complete(lease)
-    operations.retry(job_id)
+    operations.retry(job_id, include_done=True)
     if is_claimed_again:
         claim_one("B")
     reword()
@@ -59,7 +59,7 @@ def test_repeated_release_after_retry_of_cancelled_job_is_already_accepted(rewor
 def test_history_shows_that_retried_job_was_done(reword: Reword) -> None:
     job_id = new_job()
     consumer.complete(claim_one())
-    operations.retry(job_id)
+    operations.retry(job_id, include_done=True)
     reword()
     (attempt,) = load_job_history(job_id).attempts
     assert attempt.outcome == AttemptStatus.DONE

@@ -383,6 +383,7 @@ def copy_task_unvalidated(task: Task | None, **changes: Any) -> Task:
     """
     cls = type(task) if task is not None else PgTask
     copy = object.__new__(cls)  # The constructor would validate the options.
+    changes["given_options"] = frozenset({"queue_name", "priority"})  # The copy is not a declaration.
     for item in fields(cls):
         if item.name in changes:
             value = changes[item.name]
@@ -469,7 +470,7 @@ class EnqueuedMany(Sequence[JobResult[R_co]]):
 
     @property
     def ids(self) -> Sequence[int]:
-        """The job IDs, in order."""
+        """The job IDs as integers, in order."""
         return self._ids
 
     def new(self) -> Iterator[JobResult[R_co]]:

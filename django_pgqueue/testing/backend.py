@@ -32,7 +32,8 @@ class ImmediateBackend(PgQueueBackend):
     """A task backend for tests that runs each job, including its retries, inside `enqueue()`.
 
     Jobs are kept in memory and run on the caller's thread and database connections, so neither a worker nor
-    PostgreSQL is required. The `OPTIONS` and the validation are the same as for `PgQueueBackend`.
+    PostgreSQL is required. The `OPTIONS` and the validation are the same as for `PgQueueBackend`. A task's exceptions
+    are stored in its result instead of being raised. A job that another job enqueues runs after that job.
 
     Args:
         alias: The backend's key in the `TASKS` setting.
@@ -56,21 +57,7 @@ class ImmediateBackend(PgQueueBackend):
     def enqueue(  # type: ignore[override]  # Accepts any task type.
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Run a job immediately. Exceptions from the task are stored in the result instead of being raised.
-
-        When called from a running job, the new job runs afterwards, so the returned result is unfinished.
-
-        Args:
-            task: The task to run.
-            args: The task's positional arguments.
-            kwargs: The task's keyword arguments.
-
-        Returns:
-            The job's result after its last attempt.
-
-        Raises:
-            InvalidPayload: If `PgQueueBackend` could not store the arguments.
-        """
+        """Run a job and return its result. Inside another job, it runs later, so the result is unfinished."""
         from ..jobs.results import mark_result_as_existing_job  # imports models
         from .memory import collect_and_run_jobs  # imports models
 
@@ -80,36 +67,14 @@ class ImmediateBackend(PgQueueBackend):
         return mark_result_as_existing_job(latest) if getattr(result, "existing", False) else latest
 
     def enqueue_many(self, task: Task, calls: Iterable[Any]) -> Sequence[TaskResult]:
-        """Run the task immediately once for each set of arguments, after validating all of them.
-
-        Args:
-            task: The task to run.
-            calls: For each job, a tuple of positional arguments, a dict of keyword arguments, or a single
-                argument.
-
-        Returns:
-            The results, in the order of `calls`.
-
-        Raises:
-            InvalidPayload: If `PgQueueBackend` could not store the arguments of a call.
-        """
+        """Run the task immediately once for each set of arguments, after validating all of them."""
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
             return super().enqueue_many(task, calls)
 
     def enqueue_workflow(self, workflow: Workflow) -> WorkflowResults:
-        """Validate all jobs of a workflow, then run them in dependency order.
-
-        Args:
-            workflow: The workflow to run.
-
-        Returns:
-            The results of the workflow's jobs, as for `Workflow.enqueue()`.
-
-        Raises:
-            InvalidPayload: If `PgQueueBackend` could not store the arguments of a job.
-        """
+        """Validate all jobs of a workflow, then run them in dependency order."""
         from .memory import collect_and_run_jobs  # imports models
 
         with collect_and_run_jobs():
@@ -167,12 +132,5 @@ class ImmediateBackend(PgQueueBackend):
         return {job.pk: (job, job.failures, InMemoryJobResult) for job in map(JOBS.get, job_ids) if job}
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Run the system checks for the backend's settings, skipping the database checks.
-
-        Args:
-            **kwargs: Options from Django's check framework, which are ignored.
-
-        Returns:
-            The errors and warnings found.
-        """
+        """Run the system checks for the backend's settings, skipping the database checks."""
         return check_settings(self.alias)

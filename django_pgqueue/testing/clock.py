@@ -16,7 +16,7 @@ from django.db.models import F, Max, QuerySet
 from django.db.models.functions import Least, Now
 from django.utils import timezone
 
-from ..conf import backend_aliases, get_backend_queues
+from ..conf import get_allowed_queues
 from ..constants import ALL_QUEUES, WAITING_STATES, State
 from ..db import notify
 from ..db.sql import OWN_STATEMENT, fetch_all
@@ -252,11 +252,8 @@ def time_until(at: timedelta | datetime | None, *, using: str) -> timedelta | No
 
 def check_queue_is_configured(name: str | None) -> None:
     """Raise ValueError if no backend accepts the queue name, which usually indicates a typo."""
-    backend_queues = [get_backend_queues(alias) for alias in backend_aliases()]
-    if name is not None and all(backend_queues) and name not in set().union(*backend_queues):
-        raise ValueError(
-            f"No backend in TASKS lists the queue {name!r}. Available queues: {sorted(set().union(*backend_queues))}"
-        )
+    if name is not None and (allowed := get_allowed_queues()) and name not in allowed:
+        raise ValueError(f"No backend in TASKS lists the queue {name!r}. Available queues: {sorted(allowed)}")
 
 
 def get_pending_on_commit_callbacks_warning(using: str) -> str:

@@ -122,7 +122,7 @@ def test_timeline_interleaves_events_with_claims(superuser_client: Client) -> No
     consumer.fail(claim_one("box-3"), ValueError("wrong"))
     operations.retry(job_id, by="ben")
     consumer.complete(claim_one("box-4"))
-    operations.retry(job_id, by="cleo")
+    operations.retry(job_id, by="cleo", include_done=True)
     lease = claim_one("box-5")
     operations.cancel(job_id, by="dora")
     consumer.release(lease)

@@ -27,9 +27,9 @@ def test_retry_is_refused(make_job: Callable[..., Job], state: str, unique_key: 
         make_job(state, payload=PAYLOAD, unique_key=unique_key),
         make_job(state, unique_key=unique_key),
     )
-    result = operations.retry(job)
+    result = operations.retry(job, include_done=True)
     assert (bool(result), result.message, result.state) == (False, REASON, state)
-    bulk_result = operations.retry([job, other])
+    bulk_result = operations.retry([job, other], include_done=True)
     assert (bulk_result.changed, bulk_result.skipped) == (1, {REASON: 1})
     assert dict(Job.objects.values_list("pk", "state")) == {job.pk: state, other.pk: "ready"}
 

@@ -106,9 +106,9 @@ def test_cancelled_job_never_takes_its_key_back(end: Callable[[Lease], Any], sta
     new_id = int(export.enqueue("new").id)
     end(lease)
     assert (row(lease.job_id).state, row(new_id).state) == (state, "ready")
-    assert operations.retry(lease.job_id).holder == new_id
+    assert operations.retry(lease.job_id, include_done=True).holder == new_id
     run_jobs()
-    assert operations.retry(lease.job_id)
+    assert operations.retry(lease.job_id, include_done=True)
     assert int(export.enqueue("newer").id) == lease.job_id
 
 
@@ -116,7 +116,7 @@ def test_finished_job_can_be_retried_while_a_job_with_its_key_is_being_cancelled
     finished = export.enqueue("first")
     run_jobs()
     start_and_cancel()
-    assert operations.retry(finished)
+    assert operations.retry(finished, include_done=True)
 
 
 def test_schedule_enqueues_job_while_a_job_with_its_key_is_being_cancelled() -> None:

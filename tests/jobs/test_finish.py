@@ -154,5 +154,5 @@ def test_invalid_result_leaves_job_running(lease):
 def test_result_is_stored_and_retry_clears_it(lease):
     consumer.complete(lease, {"mail": [1, "é", None]})
     assert row(lease.job_id).result == {"mail": [1, "é", None]}
-    operations.retry(lease.job_id)
+    operations.retry(lease.job_id, include_done=True)
     assert row(lease.job_id).result is None

@@ -90,7 +90,7 @@ def test_explanation_shows_who_revoked_lease_and_which_write_was_rejected() -> N
         "its failure report by box-1 was rejected N s after the job was claimed again."
     )
     consumer.complete(newer)
-    operations.retry(job_id, by="cleo")
+    operations.retry(job_id, by="cleo", include_done=True)
     claim_one("box-3")
     assert "generation 2 succeeded; cleo retried it at T." in get_history_summary(job_id)[1]
 

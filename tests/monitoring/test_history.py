@@ -37,7 +37,7 @@ def test_attempt_timestamps_match_database_records() -> None:
 def test_history_of_retried_job_leaves_unknown_timestamps_empty() -> None:
     job_id = new_job()
     consumer.complete(claim_one())
-    operations.retry(job_id)
+    operations.retry(job_id, include_done=True)
     consumer.complete(claim_one())
     operations.retry(job_id)
     claim_one()

@@ -14,15 +14,17 @@ from django.db.models.functions import RowNumber
 from django.utils import timezone
 
 import django_pgqueue
-from django_pgqueue import operations
+from django_pgqueue import chain, operations
 from django_pgqueue.constants import MAX_ACTOR, Verdict
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Event, Job, Schedule
 from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import selection, transitions
+from django_pgqueue.testing import run_jobs
 from testproject import consumer
 from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
+from tests.testing.tasks import fail_permanently
 from tests.worker.batches import succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -468,3 +470,23 @@ def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.Mon
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DROP TABLE upload")
+
+
+@pytest.mark.parametrize("unique_key", [None, "key"])
+@pytest.mark.parametrize("select", [int, str, row, lambda pk: [pk], lambda pk: Job.objects.all()])
+def test_retry_repeats_done_job_only_with_include_done(
+    select: Callable[[int], Any], unique_key: str | None
+) -> None:
+    job_id = int(succeed.using(unique_key=unique_key).enqueue().id)
+    run_jobs()
+    assert operations.retry(select(job_id)).skipped == {"is done: repeat it with include_done=True": 1}
+    assert Job.objects.get().state == "done"
+    assert operations.retry(select(job_id), include_done=True).outcomes == {"ready": 1}
+
+
+@pytest.mark.essential
+def test_retrying_workflow_results_does_not_repeat_successful_step() -> None:
+    results = chain(succeed.s(), fail_permanently.s(), succeed.s()).enqueue()
+    run_jobs(until_idle=True)
+    assert operations.retry(results).changed == 2
+    assert [row(job_id).state for job_id in results.ids] == ["done", "ready", "blocked"]

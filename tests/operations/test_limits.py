@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue import Rate, operations, task
+from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.status import format_rate
+from django_pgqueue.tasks.registry import task_providers
+from django_pgqueue.testing import run_jobs
+from tests.support.tools import get_messages
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -75,3 +78,52 @@ def test_set_limit_validates_arguments(key: str, params: dict[str, Any], message
 )  # fmt: skip
 def test_format_rate_chooses_readable_unit(rate: float, text: str) -> None:
     assert format_rate(rate) == text
+
+
+@task(concurrency=1)
+def alone() -> None: ...
+
+
+@pytest.fixture
+def shared_limits(monkeypatch: pytest.MonkeyPatch) -> dict[str, Limit]:
+    """Replace the shared limits of other test modules, whose key functions could produce any key."""
+    limits = {"a": Limit("payments", concurrency=1), "b": Limit("api[{host}]", concurrency=1)}
+    monkeypatch.setattr("django_pgqueue.tasks.limits._SHARED_LIMITS", limits)
+    return limits
+
+
+@pytest.mark.parametrize(
+    "key", ["tenant-7", "hold:tenant-7", "payment", TASK_PATH, "tests.worker.batches.succeed"]
+)
+def test_override_of_undeclared_key_is_saved_with_one_warning(key: str, shared_limits, caplog) -> None:
+    LimitState.objects.create(key=key, concurrency_override=5)  # Another process has made the same mistake.
+    operations.set_limit(key, concurrency=1)
+    operations.set_limit("tenant-8", concurrency=1)
+    (message,) = get_messages(caplog, "unknown_limit")
+    assert repr(key) in message
+    assert LimitState.objects.filter(concurrency_override=1).count() == 2
+
+
+def test_override_of_possible_key_does_not_warn(shared_limits, caplog, monkeypatch) -> None:
+    alone.using(limit=Limit("per-job", concurrency=1)).enqueue()
+    run_jobs()
+    monkeypatch.setitem(task_providers, "celery", object())
+    for key in (
+        f"{TASK_PATH}:tenant:7",
+        alone.module_path,
+        "payments",
+        "api[example.com]",
+        "per-job",
+        "celery:add",
+    ):
+        operations.set_limit(key, concurrency=1)
+    shared_limits["c"] = Limit(lambda tenant: tenant, concurrency=1)
+    operations.set_limit("tenant-7", concurrency=1)
+    assert get_messages(caplog, "unknown_limit") == []
+
+
+def test_clear_limit_requires_the_key_of_a_shared_limit(shared_limits) -> None:
+    operations.set_limit("payments", concurrency=0)
+    with pytest.raises(TypeError, match="a Limit's key"):
+        operations.clear_limit(shared_limits["a"])
+    assert operations.clear_limit(shared_limits["a"].key)

@@ -13,7 +13,7 @@ from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Queue
 from tests.integration.plans.explain import explain
-from tests.support.tools import new_job, new_jobs
+from tests.support.tools import get_messages, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -115,3 +115,22 @@ def test_pause_notifies_workers(database_url: str) -> None:
         assert [each.channel for each in listener.notifies(timeout=60, stop_after=1)] == [
             "django_pgqueue_queue_changed"
         ]
+
+
+def test_restricting_unknown_queue_takes_effect_with_warning(caplog) -> None:
+    assert operations.pause_queue("receipt").is_paused
+    assert operations.set_queue_concurrency("receipt", 2).concurrency == 2
+    first, second = get_messages(caplog, "unknown_queue")
+    assert first == second
+    assert "'receipt'" in first and "'receipts'" in first
+
+
+def test_restricting_known_queue_or_lifting_restriction_does_not_warn(caplog, settings) -> None:
+    new_job(queue="unlisted")
+    for queue in ("receipts", "unlisted", "*"):
+        operations.pause_queue(queue)
+    operations.resume_queue("receipt")
+    operations.set_queue_concurrency("receipt", None)
+    settings.TASKS = {**settings.TASKS, "any": {**settings.TASKS["default"], "QUEUES": []}}
+    operations.pause_queue("receipt")
+    assert get_messages(caplog, "unknown_queue") == []

@@ -1,6 +1,7 @@
 """Tests for the state transitions made by cancel(), retry() and run_now()."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -31,7 +32,11 @@ from tests.worker.batches import run_until_all_finished, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-OPERATIONS = {"cancel": operations.cancel, "retry": operations.retry, "run_now": operations.run_now}
+OPERATIONS = {
+    "cancel": operations.cancel,
+    "retry": partial(operations.retry, include_done=True),
+    "run_now": operations.run_now,
+}
 
 
 def create_job_in_state(state):
@@ -304,12 +309,12 @@ def test_retrying_finished_job_reports_conflict_if_its_unique_key_was_reused(sta
     second = enqueue(UNIQUE_REQUEST)
     assert (second.existing, second.job_id == first.job_id) == (False, False)
 
-    reply = operations.retry(first.job_id)
+    reply = operations.retry(first.job_id, include_done=True)
     assert (bool(reply), reply.message) == (False, "another unfinished job has the same unique key")
     assert row(first.job_id).state in FINISHED_STATES
 
     operations.cancel(second.job_id)
-    assert operations.retry(first.job_id)
+    assert operations.retry(first.job_id, include_done=True)
     assert enqueue(UNIQUE_REQUEST).job_id == first.job_id
 
 
@@ -334,7 +339,7 @@ def test_retry_key_conflict_leaves_caller_transaction_usable():
     finish_job("done", first.job_id)
     enqueue(UNIQUE_REQUEST)
     with transaction.atomic():
-        assert not operations.retry(first.job_id)
+        assert not operations.retry(first.job_id, include_done=True)
         other = new_job()
     assert row(other).state == "ready"
 

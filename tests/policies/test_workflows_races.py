@@ -68,7 +68,7 @@ def test_cancelling_step_logs_cancelled_dependents(
 def test_reading_result_of_retried_prerequisite_raises() -> None:
     first, last = chain(add.s(1), add.s(2)).enqueue()
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED
-    operations.retry(first)
+    operations.retry(first, include_done=True)
     operations.reschedule(first, timedelta(hours=1))
     Job.objects.filter(pk=int(last.id)).update(max_attempts=1)
     run_worker()

@@ -107,7 +107,7 @@ def operate_on_jobs(by: str) -> None:
     )
     assert operations.revoke_lease(running[0], generation=1, by=by)
     assert operations.cancel(running[0], force=True, by=by)
-    assert operations.retry(done[1], by=by)
+    assert operations.retry(done[1], by=by, include_done=True)
     assert operations.run_now(scheduled[0], by=by)
     assert operations.reschedule(ready[0], HOUR, by=by)
     assert operations.move(ready[0], queue="reports", priority=5, by=by)

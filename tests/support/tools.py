@@ -90,6 +90,11 @@ def only_rejection(job_id: int) -> Rejection:
     return Rejection.objects.get(job_id=job_id)
 
 
+def get_messages(caplog: Any, event: str) -> list[str]:
+    """Return the captured log messages of one event."""
+    return [record.getMessage() for record in caplog.records if getattr(record, "event", None) == event]
+
+
 def backend_pid() -> int:
     """Return the PostgreSQL backend PID of the current thread's connection."""
     connection.ensure_connection()

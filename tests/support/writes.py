@@ -115,12 +115,12 @@ LEASE_LOSS_CASES = {
         "running",
     ),
     "done and retried by an operator": (
-        lambda lease: (complete(lease), operations.retry(lease.job_id)),
+        lambda lease: (complete(lease), operations.retry(lease.job_id, include_done=True)),
         "not_running",
         "ready",
     ),
     "done, retried by an operator and claimed": (
-        lambda lease: (complete(lease), operations.retry(lease.job_id), claim_one("B")),
+        lambda lease: (complete(lease), operations.retry(lease.job_id, include_done=True), claim_one("B")),
         "superseded",
         "running",
     ),

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import pickle
+from datetime import timedelta
 from functools import wraps
+from importlib import import_module
 from typing import Any
 
+import django
 import pytest
 from django.db import transaction
 
-from django_pgqueue import task
-from django_pgqueue.compat import InvalidTask
+from django_pgqueue import Limit, task
+from django_pgqueue.compat import TASKS_PACKAGE, InvalidTask
 from django_pgqueue.tasks.arguments import build_unique_or_limit_key
 
 
@@ -135,3 +139,44 @@ def test_key_template_is_rejected_if_decorator_changes_arguments(wrapper: Any, a
     with pytest.raises(InvalidTask, match="use a key function"):
         build_unique_or_limit_key("{order}", task(wrapper), args, {})
     assert build_unique_or_limit_key("{0}", task(wrapper), args, {}) == "{0}"
+
+
+@pytest.mark.parametrize("func", [send.func, transaction.atomic(send.func)], ids=["plain", "decorated"])
+@pytest.mark.parametrize("option", ["unique_key", "limit"])
+@pytest.mark.parametrize(
+    ("key", "template"),
+    [
+        ("order", "{order}"),
+        ("{order", "{order}"),
+        ("tenant, order", "{tenant}:{order}"),
+        ("tenant-order", "{tenant}:{order}"),
+    ],
+)
+def test_key_that_only_names_parameters_is_refused(func: Any, option: str, key: str, template: str) -> None:
+    with pytest.raises(InvalidTask, match=f'Write {option}="{template}".*constant key.*"all-jobs"'):
+        task(func, concurrency=1, **{option: key})
+    for correct in (template, "all-jobs", "orders", "send-order", "order-{order}", "*"):
+        assert getattr(task(func, concurrency=1, **{option: correct}), option) == correct
+
+
+@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0's decorator takes no further options")
+def test_key_is_also_checked_if_declared_with_djangos_decorator() -> None:
+    with pytest.raises(InvalidTask, match="the same key"):
+        import_module(TASKS_PACKAGE).task(send.func, unique_key="order")
+
+
+@task(limit=Limit("tenant", concurrency=1))
+def share_limit(tenant: str) -> None: ...
+
+
+@task(concurrency=1)
+def own_limit(tenant: str) -> None: ...
+
+
+@pytest.mark.django_db
+def test_shared_key_and_key_passed_to_using_can_name_a_parameter() -> None:
+    assert share_limit.using(run_after=timedelta(0)).enqueue("acme").task.limit.key == "tenant"
+    result = own_limit.using(unique_key="tenant", limit="tenant").enqueue("acme")
+    for each in (result.task, own_limit.get_result(result.id).task):
+        copy = pickle.loads(pickle.dumps(each)).using(run_after=timedelta(0))
+        assert (copy.unique_key, copy.limit) == ("tenant", "tenant")

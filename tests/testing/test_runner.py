@@ -11,10 +11,11 @@ from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
 
+from django_pgqueue import operations, task
 from django_pgqueue.constants import State
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.signals import job_failed
-from django_pgqueue.testing import arun_jobs, run_jobs
+from django_pgqueue.testing import Outcome, arun_jobs, run_jobs
 from testproject.shop.models import Order
 from tests.support.tools import new_job
 from tests.testing import tasks
@@ -233,3 +234,55 @@ def test_using_argument_of_run_jobs_selects_the_database() -> None:
     Job.objects.using("other").create(task=tasks.nothing.module_path)
     assert len(run_jobs()) == 0
     assert len(run_jobs(using="other").done) == 1
+
+
+@pytest.mark.django_db
+def test_with_outcome_refuses_unknown_outcome() -> None:
+    tasks.fail_permanently.enqueue()
+    attempts = run_jobs()
+    with pytest.raises(ValueError, match="'FAILED'. Choices are: done, failed"):
+        attempts.with_outcome("FAILED")
+    assert attempts.with_outcome("failed") == attempts.with_outcome(Outcome.FAILED) == [attempts[0]]
+
+
+@task(takes_context=True)
+def raise_after_complete(context, in_callback):
+    with context.complete():
+        if in_callback:
+            transaction.on_commit(lambda: 1 / 0)
+    raise LookupError
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("path", "args", "error", "state"),
+    [
+        (raise_after_complete.module_path, [False], LookupError, "done"),
+        (raise_after_complete.module_path, [True], ZeroDivisionError, "done"),
+        (raise_after_complete.module_path, [], TypeError, "scheduled"),
+        ("tests.testing.tasks.missing", [], ImportError, "scheduled"),
+    ],
+)
+def test_error_that_does_not_fail_the_job_is_raised_on_request(path, args, error, state) -> None:
+    new_job(task=path, payload={"args": args, "kwargs": {}})
+    (attempt,) = run_jobs()
+    assert isinstance(attempt.error, error)
+    assert str(attempt).count(error.__name__) == 1
+    Job.objects.all().delete()
+    new_job(task=path, payload={"args": args, "kwargs": {}})
+    with pytest.raises(error):
+        run_jobs(raise_errors=True)
+    assert states() == [state]
+
+
+@task(takes_context=True)
+def cancel_itself(context):
+    operations.cancel(context.job_id)
+    context.check()
+
+
+@pytest.mark.django_db
+def test_snooze_and_cancellation_are_not_raised_as_errors() -> None:
+    tasks.snooze.enqueue(1)
+    cancel_itself.enqueue()
+    assert [attempt.outcome for attempt in run_jobs(raise_errors=True)] == ["snoozed", "cancelled"]

@@ -56,6 +56,7 @@ def assert_idempotent(
     task: Task,
     /,
     *args: Any,
+    results: Sequence[Any] | None = None,
     observe: Callable[[], Any] | None = None,
     rows: bool = True,
     outbox: bool = True,
@@ -72,6 +73,7 @@ def assert_idempotent(
     Args:
         task: The task to test.
         *args: The task's positional arguments.
+        results: For a workflow step, the list that `context.results` returns, with one value per preceding step.
         observe: A function that returns an additional effect to compare, such as the idempotency keys that
             an external service received.
         rows: Whether to compare the rows that the task writes. With `False`, only `observe` is compared.
@@ -88,7 +90,7 @@ def assert_idempotent(
     Raises:
         AssertionError: If the effect differs between runs, or the task has no observable effect.
         TypeError: If `task` is not a task, or has a parameter named like an option that was passed.
-        ValueError: If an option is invalid, or no injection point matches `at`.
+        ValueError: If an option is invalid, no injection point matches `at`, or the task needs `results`.
 
     Example::
 
@@ -99,6 +101,7 @@ def assert_idempotent(
         task,
         faults,
         {
+            "results": results is not None,
             "observe": observe,
             "rows": rows is not True,
             "outbox": outbox is not True,
@@ -106,8 +109,10 @@ def assert_idempotent(
             "max_points": max_points,
         },
     )
+    if not isinstance(results, list | tuple | None):
+        raise ValueError(f"results must be a list with one value per preceding step, got {results!r:.100}.")
     fixture = IdempotencyTestJob(task, args, kwargs, inject_after_writes=observe is not None)
-    with fixture.enqueue_in_temporary_transaction():
+    with fixture.enqueue_in_temporary_transaction(results):
         checker = IdempotencyChecker(fixture, observe=observe, rows=rows, outbox=outbox and rows)
         points = checker.record_side_effects_without_faults()
         if max_points is None:

@@ -248,7 +248,7 @@ def test_projects_own_tests_can_run_celerys_jobs(new_site: NewSite) -> None:
     site = new_site(
         "del DATABASES['other']; DATABASES['default']['TEST'] = {'NAME': DATABASES['default']['NAME']}"
     )
-    assert "Ran 11 tests" in site.manage("test", "mysite.tests", "--keepdb")
+    assert "Ran 12 tests" in site.manage("test", "mysite.tests", "--keepdb")
 
 
 def test_task_that_survived_its_soft_limit_is_released_at_shutdown_timeout(

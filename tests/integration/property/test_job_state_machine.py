@@ -419,7 +419,7 @@ class JobStateMachine(RuleBasedStateMachine):
             and job.unique_key_applies
             and self.is_taken(job.unique_key, but=job.id)
         )
-        reply = self.run_on(number, lambda: operations.retry(job.id))
+        reply = self.run_on(number, lambda: operations.retry(job.id, include_done=True))
         assert bool(reply) is (job.state in FINISHED and not taken)
         if reply:
             job.retry()

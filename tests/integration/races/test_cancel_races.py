@@ -121,8 +121,8 @@ def test_concurrent_retries_of_same_job_apply_once():
     job_id = new_job()
     consumer.complete(claim_one())
     with transaction.atomic():
-        assert operations.retry(job_id)
-        second = DatabaseThread(lambda: operations.retry(job_id))
+        assert operations.retry(job_id, include_done=True)
+        second = DatabaseThread(lambda: operations.retry(job_id, include_done=True))
         wait_until_blocked(second.pid)
     reply = second.result()
     assert (bool(reply), reply.message) == (False, "the job is ready")

@@ -158,7 +158,7 @@ def test_mixed_concurrent_queue_operations_never_deadlock():
         promote_due_jobs(limit=50)
         for job_id in job_ids[number::40]:
             operations.cancel(job_id)
-            operations.retry(job_id)
+            operations.retry(job_id, include_done=True)
 
     run_concurrently(
         repeat_recording_errors(claim_and_abandon),

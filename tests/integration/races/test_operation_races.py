@@ -83,4 +83,6 @@ def test_manual_retry_skips_job_that_ran_again_since_it_was_selected(
     (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
-    assert operations.retry(lease.job_id), "a retry by ID should use the job's current state"
+    assert operations.retry(lease.job_id, include_done=True), (
+        "a retry by ID should use the job's current state"
+    )

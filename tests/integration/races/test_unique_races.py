@@ -109,8 +109,8 @@ def run_random_operation() -> None:
     finished_jobs = Job.objects.filter(state__in=(State.DONE, State.FAILED, State.CANCELLED))
     random.choice(
         (
-            lambda: operations.retry(finished_jobs),
-            lambda: [operations.retry(job) for job in finished_jobs.order_by("?")[:2]],
+            lambda: operations.retry(finished_jobs, include_done=True),
+            lambda: [operations.retry(job, include_done=True) for job in finished_jobs.order_by("?")[:2]],
             lambda: operations.run_now(Job.objects.all()),
             lambda: operations.reschedule(Job.objects.all(), timedelta(milliseconds=5)),
             lambda: operations.revoke_lease(Job.objects.all()),

@@ -45,7 +45,7 @@ def test_idempotency_key_is_stable_across_attempts_and_manual_retry():
     lease = claim_one("C")
     keys.add(get_idempotency_key(lease))
     consumer.complete(lease)
-    operations.retry(lease.job_id)
+    operations.retry(lease.job_id, include_done=True)
     keys.add(get_idempotency_key(claim_one("D")))
     assert len(keys) == 1
 

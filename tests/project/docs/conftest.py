@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,7 +22,19 @@ from .recipes import install_models, write_project
 
 
 @pytest.fixture
-def open_page(transactional_db: None, tmp_path: Path) -> Iterator[Callable[..., Page]]:
+def forbid_warnings_about_mistakes(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> Iterator[None]:
+    """Fail if an example has caused a warning about a mistake, in this process or in a worker's log."""
+    yield
+    events = {getattr(record, "event", None) for record in caplog.get_records("call")}
+    assert not events & {"context_misused", "unknown_limit", "unknown_queue"}
+    for log in tmp_path.rglob("*.log"):
+        assert not re.search(r"The task \S+ .*context\.", log.read_text(errors="replace"))
+
+
+@pytest.fixture
+def open_page(
+    transactional_db: None, forbid_warnings_about_mistakes: None, tmp_path: Path
+) -> Iterator[Callable[..., Page]]:
     """Return a function that opens a page. Its keyword arguments become global names in the examples.
 
     Example:

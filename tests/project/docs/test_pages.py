@@ -43,6 +43,12 @@ def test_site_builds_without_warnings_or_garbled_signatures(tmp_path: Path) -> N
     assert any("Cron(" in signature for signature in signatures)
     assert 'id="django_pgqueue.testing.run_jobs"' in page
     assert "Run each due job once" in page
+    assert (
+        re.findall(
+            r"from_save_result|ClaimedJob|AttemptOutcome|extended_types|pool_label|enqueue_workflow", page
+        )
+        == []
+    )
     assert [signature for signature in signatures if re.search(r"&lt;|~", signature)] == []
 
 

@@ -269,7 +269,7 @@ def test_no_sequence_of_state_changes_leaves_a_job_stuck_forever(seed: int) -> N
         lambda: Job.objects.filter(state=State.SCHEDULED).update(run_after="2000-01-01T00:00Z"),
         finalize_exhausted_jobs,
         lambda: cancel(rng.choice(ids)),
-        lambda: retry(rng.choice(ids)),
+        lambda: retry(rng.choice(ids), include_done=True),
     ]
     ids = list(Job.objects.values_list("pk", flat=True))
     for _ in range(120):

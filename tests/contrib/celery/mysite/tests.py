@@ -36,6 +36,12 @@ class CeleryJobTests(TestCase):
         with self.assertRaisesMessage(LookupError, "no such order"):
             run_jobs(raise_errors=True)
 
+    def test_error_after_completion_can_be_raised(self):
+        tasks.write_in_block.delay("a", "fail on commit")
+        with self.assertRaises(ZeroDivisionError):
+            run_jobs(raise_errors=True)
+        self.assertEqual(Row.objects.count(), 1)
+
     def test_retry_is_reported_with_its_error(self):
         tasks.retry_automatically.delay()
         first, second = run_jobs(until_idle=True)
