@@ -39,7 +39,7 @@ def test_history_of_retried_job_leaves_unknown_timestamps_empty() -> None:
     consumer.complete(claim_one())
     operations.retry(job_id, include_done=True)
     consumer.complete(claim_one())
-    operations.retry(job_id)
+    operations.retry(job_id, include_done=True)
     claim_one()
     first, second, third = load_job_history(job_id).attempts
     assert (first.outcome, first.ended_at) == (AttemptStatus.DONE, None)

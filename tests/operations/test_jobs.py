@@ -479,7 +479,7 @@ def test_retry_repeats_done_job_only_with_include_done(
 ) -> None:
     job_id = int(succeed.using(unique_key=unique_key).enqueue().id)
     run_jobs()
-    assert operations.retry(select(job_id)).skipped == {"is done: repeat it with include_done=True": 1}
+    assert operations.retry(select(job_id)).skipped == {"is done; only include_done=True repeats it": 1}
     assert Job.objects.get().state == "done"
     assert operations.retry(select(job_id), include_done=True).outcomes == {"ready": 1}
 

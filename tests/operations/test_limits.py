@@ -84,6 +84,10 @@ def test_format_rate_chooses_readable_unit(rate: float, text: str) -> None:
 def alone() -> None: ...
 
 
+@task(limit="tenant-{tenant}", concurrency=1)
+def sync(tenant: int) -> None: ...
+
+
 @pytest.fixture
 def shared_limits(monkeypatch: pytest.MonkeyPatch) -> dict[str, Limit]:
     """Replace the shared limits of other test modules, whose key functions could produce any key."""
@@ -93,7 +97,8 @@ def shared_limits(monkeypatch: pytest.MonkeyPatch) -> dict[str, Limit]:
 
 
 @pytest.mark.parametrize(
-    "key", ["tenant-7", "hold:tenant-7", "payment", TASK_PATH, "tests.worker.batches.succeed"]
+    "key",
+    ["tenant-7", "hold:tenant-7", "payment", TASK_PATH, f"{__name__}.sync:7", "tests.worker.batches.succeed"],
 )
 def test_override_of_undeclared_key_is_saved_with_one_warning(key: str, shared_limits, caplog) -> None:
     LimitState.objects.create(key=key, concurrency_override=5)  # Another process has made the same mistake.
@@ -111,6 +116,7 @@ def test_override_of_possible_key_does_not_warn(shared_limits, caplog, monkeypat
     for key in (
         f"{TASK_PATH}:tenant:7",
         alone.module_path,
+        f"{__name__}.sync:tenant-7",
         "payments",
         "api[example.com]",
         "per-job",

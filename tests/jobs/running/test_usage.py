@@ -44,7 +44,6 @@ def set_result_too_late(context):
     with context.complete() as completion:
         pass
     completion.result = 7
-    return 7
 
 
 def use_distinct_names(context):
@@ -72,7 +71,7 @@ def store_and_return(context):
 
 
 def return_after_rollback(context):
-    with suppress(OSError), context.complete():
+    with suppress(OSError), context.complete(5):
         raise OSError
     return 7
 
