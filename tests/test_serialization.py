@@ -584,3 +584,22 @@ def test_long_text_is_truncated_in_the_middle_with_marker():
     assert truncated.endswith("end")
     assert "9,908 characters left out" in truncated
     assert len(truncated) < 150
+
+
+@pytest.mark.parametrize("number", [5e-324, -1.5e-100])
+def test_limit_on_tiny_floats_matches_their_size_in_postgresql(db, number: float) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT length(%s::jsonb::text) + 1", [json.dumps(number)])
+        fitting = 4 * MAX_PAYLOAD_BYTES // cursor.fetchone()[0]
+    numbers = [number] * int(fitting * 0.98)
+    assert decode_payload(encode_payload(numbers, {})) == (numbers, {})
+    numbers = [number] * int(fitting * 1.02)
+    with pytest.raises(InvalidPayload, match="tiny floats.*round them"):
+        encode_payload(['\\"'], {"nested": [numbers]})
+    assert json.loads(encode_result(numbers)) == numbers
+    assert encode_payload(numbers, {}, max_bytes=2 * MAX_PAYLOAD_BYTES)
+
+
+@pytest.mark.parametrize("value", ["5e-324", '"5e-324', 1e-7])
+def test_strings_and_small_floats_are_not_refused_as_tiny_floats(value: object) -> None:
+    assert decode_payload(encode_payload([value] * 90_000, {})) == ([value] * 90_000, {})

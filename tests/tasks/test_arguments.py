@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -10,8 +12,10 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from django_pgqueue import task
+from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.arguments import check_task_arguments, get_task_signature
+from django_pgqueue.tasks.parameter_names import name_positional_arguments
 
 pytestmark = pytest.mark.essential
 
@@ -130,3 +134,23 @@ def test_context_parameter_is_excluded_from_signature_check() -> None:
         report.enqueue("context", "monday")
     with pytest.raises(TypeError, match=r"^report\(\) got an unexpected keyword argument 'context'$"):
         report.enqueue("monday", context=1)
+
+
+def anything(*args, **kwargs): ...
+
+
+class Keyword(str):
+    """A string that supports weak references."""
+
+
+@pytest.mark.parametrize("function", [plain, variadic, anything])
+def test_no_cache_keeps_a_keyword_that_the_task_does_not_declare(function) -> None:
+    declared, data = task(function), {Keyword("k" * 2_000_000): 1}
+    reference = weakref.ref(*data)
+    with pytest.raises((InvalidPayload, TypeError)):
+        declared.enqueue(1, **data)
+    name_positional_arguments("", {"args": [1], "kwargs": data}, find_task=lambda path: declared)
+    data.clear()
+    gc.collect()
+    is_kept = reference() is not None
+    assert not is_kept

@@ -256,3 +256,10 @@ def test_caller_keeps_its_session_after_an_error_unless_the_session_is_lost(site
             kept.append(connection.connection is session)
         kept
     """) == [True, False]
+
+
+def test_readable_arguments_do_not_expand_tiny_floats(site: Site) -> None:
+    celery_id = site.run("charge.delay([[5e-324] * 100] * 10, 1).id")
+    (job,) = site.wait_for_jobs(celery_id)
+    [(size,)] = site.sql("SELECT length(payload::text) FROM django_pgqueue_job WHERE id = %s", job.id)
+    assert size < 50_000
