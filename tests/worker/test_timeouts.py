@@ -219,3 +219,19 @@ def test_subprocesses_are_killed_when_their_job_is_stopped(harness: ProcessHarne
             assert not any(map(has_exited, started["subprocesses"]))
             os.killpg(worker.pid, signal.SIGINT)
     harness.wait(lambda: all(map(has_exited, started["subprocesses"])), "the subprocesses have exited")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="Needs sigtimedwait()")
+@pytest.mark.parametrize(
+    "place",
+    ["before a system call", "in a finalizer", "in a finalizer that blocks", "in a wait that restarts"],
+)
+def test_missed_signal_is_repeated_up_to_ten_times(harness: ProcessHarness, place: str) -> None:
+    job = harness.enqueue(f"{TASKS}.miss_first_signal", place, max_attempts=1)
+    harness.worker("--pool", "processes", "--concurrency", "1", "--lease", "60")
+    harness.wait_state(job, "failed")
+    assert harness.failures(job) == TIMEOUT_FAILURES
+    assert harness.notes("cleaned up", job)
+    if place == "in a wait that restarts":
+        assert 1 < len(harness.notes("signal", job)) <= 10  # The kernel can merge signals.

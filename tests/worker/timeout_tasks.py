@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -194,3 +195,42 @@ def start_subprocesses(ignores_timeout: bool) -> None:
         with suppress(JobTimeout):
             program.wait()
     program.wait()
+
+
+def lose_signal() -> None:
+    """Wait for a signal, and discard it before its handler can run."""
+    signal.sigwait([signal.SIGUSR1])
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+
+
+class InterruptedFinalizer:
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+
+    def __del__(self) -> None:
+        while signal.SIGUSR1 not in signal.sigpending():
+            time.sleep(0.005)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+        time.sleep(self.seconds)
+
+
+@task(**OPTIONS)
+def miss_first_signal(context: JobContext, place: str) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        match place:
+            case "before a system call":
+                lose_signal()
+                time.sleep(300)
+            case "in a finalizer":
+                InterruptedFinalizer(0)
+                time.sleep(300)
+            case "in a finalizer that blocks":
+                InterruptedFinalizer(300)
+            case "in a wait that restarts":  # As in C code, the handler does not run in between.
+                while signal.sigtimedwait([signal.SIGUSR1], 2):
+                    note("signal", job=context.job_id)
+                context.check()
+    finally:
+        time.sleep(0.7)  # All remaining signals would arrive meanwhile.
+        note("cleaned up", job=context.job_id)

@@ -419,3 +419,19 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
         finally:
             worker.send_signal(signal.SIGTERM)
             worker.communicate(timeout=60)
+
+
+def test_spawned_child_of_another_version_takes_no_job(project: Project) -> None:
+    project.manage("migrate")
+    project.shell("from mysite.tasks import succeed; succeed.enqueue()")
+    manage = project.folder / "manage.py"  # Only the worker runs main().
+    older = "def main():\n    import django_pgqueue; django_pgqueue.__version__ = '0.0.9'"
+    manage.write_text(manage.read_text().replace("def main():", older))
+    with project.start("runworker", "--no-preload", "--batch") as worker:
+        try:
+            message = next((line for line in worker.stdout if "Restart the worker." in line), "")
+        finally:
+            worker.terminate()
+            worker.communicate()
+    assert "has changed from 0.0.9 to" in message
+    assert project.sql("SELECT state, attempts FROM django_pgqueue_job") == [("ready", 0)]
