@@ -182,8 +182,11 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
 
 def _build_longest_wait_card(data: Overview) -> SummaryCard:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
+    has_timed_out = any(queue.status.has_count_timed_out for queue in data.queues)
+    is_blocked = not (waits or has_timed_out)
+    if is_blocked:
+        waits = [(queue.oldest_blocked.age, queue) for queue in data.queues if queue.oldest_blocked]
     if not waits:
-        has_timed_out = any(queue.status.has_count_timed_out for queue in data.queues)
         note = _("counting timed out") if has_timed_out else _("no job is due")
         return SummaryCard(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=note, url="")
     age, queue = max(waits, key=lambda pair: pair[0])
@@ -191,7 +194,7 @@ def _build_longest_wait_card(data: Overview) -> SummaryCard:
     return SummaryCard(
         label=_("Oldest wait"),
         value=format_duration(age),
-        note=note % {"queue": queue.name},
+        note=(_("blocked in queue %(queue)s") if is_blocked else note) % {"queue": queue.name},
         url=admin_url("job_changelist", queue=queue.name),
         severity="warning" if queue.health in health.UNHEALTHY_STATUSES else "",
     )

@@ -300,6 +300,11 @@ def _describe_running_job(records: JobHistoryRecords) -> Iterator[JobHistoryMess
         template = _("Running for {time} on {worker}, whose lease expires at {until} unless it is renewed.")
     run_time = format_duration(job.clock - (job.last_attempted_at or job.clock))
     yield _build_history_message(template, time=run_time, worker=worker, until=job.lease_until)
+    if job.lease_until < job.clock:
+        text = _(
+            "The job may be busy or stuck in its own transaction, where it cannot be reclaimed or cancelled."
+        )
+        yield _build_history_message(text)
     if job.cancel_requested_at:
         who = _get_cancelling_actor(records)
         text = _("{who} requested cancellation at {at}.") if who else _("Cancellation was requested at {at}.")

@@ -15,6 +15,7 @@ from ..conf import Thresholds
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
 from .counts import CappedCount
+from .demand import fetch_worker_demand_by_queue
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
 from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_job_count
@@ -323,16 +324,12 @@ def find_queue_problems(
     """
     queues = sorted(queues, key=_get_longest_job_delay, reverse=True)
     unserved = [queue.name for queue in queues if queue.health == QueueHealth.UNSERVED]
+    late = _find_late_unserved_queues(queues, thresholds.behind_after, using)
     no_worker_alive = not any(worker.health == WorkerHealth.ALIVE for worker in workers)
     if unserved and no_worker_alive:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
-        is_late = any(
-            _get_longest_job_delay(queue) > thresholds.behind_after
-            for queue in queues
-            if queue.name in unserved
-        )
         yield Problem(
-            severity=Severity.CRITICAL if is_late else Severity.WARNING,
+            severity=Severity.CRITICAL if late else Severity.WARNING,
             kind=NO_WORKER,
             subject="",
             text=text % {"queues": _format_name_list(unserved)},
@@ -342,11 +339,7 @@ def find_queue_problems(
         if queue.health == QueueHealth.UNSERVED and no_worker_alive:
             continue
         if queue.health in UNHEALTHY_STATUSES:
-            is_late = (
-                queue.health == QueueHealth.UNSERVED
-                and _get_longest_job_delay(queue) > thresholds.behind_after
-            )
-            is_critical = is_late or queue.health == QueueHealth.STUCK
+            is_critical = queue.name in late or queue.health == QueueHealth.STUCK
             text = _("Queue %(queue)s: %(health)s, %(reason)s")
             yield Problem(
                 severity=Severity.CRITICAL if is_critical else Severity.WARNING,
@@ -371,6 +364,27 @@ def find_queue_problems(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
             )
+
+
+def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timedelta, using: str) -> set[str]:
+    """Return the names of the queues without a worker in which a job has needed one for longer than `threshold`."""
+    late, with_old_blocked_jobs = set(), []
+    for queue in queues:
+        if queue.health != QueueHealth.UNSERVED:
+            continue
+        # Only some blocked jobs are examined. Another queue's backlog must not hide this queue.
+        blocked_for = queue.oldest_blocked.age if queue.oldest_blocked else timedelta.max
+        idle_for = _time_since_last_claim(queue.status, queue.hour)
+        if _get_longest_job_delay(queue) > threshold:
+            late.add(queue.name)
+        elif queue.status.blocked and min(blocked_for, idle_for) > threshold:
+            with_old_blocked_jobs.append(queue.status)
+    # Only a worker unblocks jobs. Any demand beyond the due and running jobs is for blocked jobs that could run now.
+    demand = fetch_worker_demand_by_queue(using=using) if with_old_blocked_jobs else {}
+    for status in with_old_blocked_jobs:
+        if demand.get(status.name, 0) > status.ready + status.overdue + status.running:
+            late.add(status.name)
+    return late
 
 
 def find_hung_job_problems(

@@ -82,6 +82,10 @@ JOB_NOT_FOUND = build_job_unchanged_result(gettext_noop("the job no longer exist
 # Another connection holds the row lock, for example in `context.fence()` or while running a transactional
 # task.
 JOB_LOCKED = build_job_unchanged_result(gettext_noop("the job's row is locked; try again"))
+LOCKED_JOB_ADVICE = gettext_noop(
+    "If a job stays locked, it may be stuck in its own transaction. Pause its queue, restart its worker, cancel the"
+    " job, and resume the queue."
+)
 
 _WRONG_STATE_MESSAGES: dict[str, str] = {
     State.SCHEDULED: gettext_noop("the job is scheduled"),

@@ -16,6 +16,7 @@ from django.test import Client
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Event, Job
 from tests.admin.helpers import get_form_data, get_page_text
+from tests.support.tools import lock_until_awaited
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
@@ -41,10 +42,10 @@ def test_retry_action_changes_only_finished_jobs(
 ) -> None:
     messages = run_action(superuser_client, "retry_jobs", *jobs_by_state.values(), post="yes")
     assert messages == [
-        "Retry: 3 jobs changed: ready.",
-        "Retry: 1 job was not changed: the job is ready.",
-        "Retry: 1 job was not changed: the job is running.",
-        "Retry: 1 job was not changed: the job is scheduled.",
+        "3 jobs will run again.",
+        "1 job was not changed: the job is ready.",
+        "1 job was not changed: the job is running.",
+        "1 job was not changed: the job is scheduled.",
     ]
     assert states(jobs_by_state) == {
         "scheduled": "scheduled",
@@ -66,11 +67,11 @@ def test_cancel_reports_result_for_each_state(
 ) -> None:
     messages = run_action(superuser_client, "cancel_jobs", *jobs_by_state.values())
     assert messages == [
-        "Cancel: 1 job changed: cancellation requested.",
-        "Cancel: 2 jobs changed: cancelled.",
-        "Cancel: 1 job was not changed: the job has already finished as cancelled.",
-        "Cancel: 1 job was not changed: the job has already finished as done.",
-        "Cancel: 1 job was not changed: the job has already finished as failed.",
+        "1 running job was asked to stop.",
+        "2 jobs were cancelled.",
+        "1 job was not changed: the job has already finished as cancelled.",
+        "1 job was not changed: the job has already finished as done.",
+        "1 job was not changed: the job has already finished as failed.",
     ]
     assert states(jobs_by_state)["running"] == "running"
     assert Job.objects.get(pk=jobs_by_state["running"].pk).cancel_requested_at is not None
@@ -80,7 +81,7 @@ def test_run_now_changes_only_scheduled_jobs(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
     messages = run_action(superuser_client, "run_jobs_now", *jobs_by_state.values())
-    assert messages[0] == "Run now: 1 job changed: ready."
+    assert messages[0] == "1 job is now due."
     assert len(messages) == 6
     changed = {old for old, new in states(jobs_by_state).items() if old != new}
     assert changed == {"scheduled"}
@@ -126,7 +127,7 @@ def test_detail_page_offers_only_actions_valid_for_state(
 
 def test_action_on_deleted_job_shows_message(superuser_client: Client, db: None) -> None:
     response = superuser_client.post(f"{JOBS}77/retry/", follow=True)
-    assert "Retry: the selected jobs no longer exist." in map(str, response.context["messages"])
+    assert "The selected jobs no longer exist." in map(str, response.context["messages"])
 
 
 def test_retry_fails_on_unique_key_conflict(
@@ -134,7 +135,7 @@ def test_retry_fails_on_unique_key_conflict(
 ) -> None:
     old, _live = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     assert run_action(superuser_client, "retry_jobs", old) == [
-        "Retry: 1 job was not changed: another unfinished job has the same unique key."
+        "1 job was not changed: another unfinished job has the same unique key."
     ]
 
 
@@ -143,7 +144,7 @@ def test_selected_job_no_longer_matching_filter_is_reported(
 ) -> None:
     job = make_job("running")
     assert run_action(superuser_client, "retry_jobs", job, query="?state=failed") == [
-        "Retry: 1 job was not changed: the job is running."
+        "1 job was not changed: the job is running."
     ]
 
 
@@ -179,7 +180,7 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
         )
         not_reached = Job.objects.filter(state="failed").count()
         assert not_reached < remaining
-        assert messages[0] == f"Retry: {remaining - not_reached:,} jobs changed: ready."
+        assert messages[0] == f"{remaining - not_reached:,} jobs will run again."
         assert len(messages) == (2 if not_reached else 1)
         remaining = not_reached
     assert (
@@ -202,7 +203,7 @@ def test_select_all_includes_the_jobs_that_a_long_list_leaves_out(
     job = Job.objects.latest("pk")
     assert run_action(
         superuser_client, "retry_jobs", job, across=True, query="?state=failed", post="yes"
-    ) == ["Retry: 100 jobs changed: ready."]
+    ) == ["100 jobs will run again."]
 
 
 def test_action_stops_at_time_limit_and_counts_remaining_jobs(
@@ -210,7 +211,7 @@ def test_action_stops_at_time_limit_and_counts_remaining_jobs(
 ) -> None:
     monkeypatch.setattr(actions, "REQUEST_TIME_LIMIT", timedelta(seconds=-1))
     assert run_action(superuser_client, "retry_jobs", *(make_job("failed") for _ in range(3))) == [
-        "Retry: 3 jobs were not processed within the time limit; run the action again."
+        "3 jobs were not processed within the time limit; run the action again."
     ]
     assert not Job.objects.ready().exists()
 
@@ -237,9 +238,30 @@ def test_action_skips_locked_row_after_timeout(
     messages = run_action(superuser_client, "cancel_jobs", job, other)
     assert time.monotonic() - started < 5
     assert messages == [
-        "Cancel: 1 job changed: cancellation requested.",
-        "Cancel: 1 job was not changed: the job's row is locked; try again.",
+        "1 running job was asked to stop.",
+        "1 job was not changed: the job's row is locked; try again.",
+        "If a job stays locked, it may be stuck in its own transaction. Pause its queue, restart its worker, cancel the"
+        " job, and resume the queue.",
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+def test_cancelling_one_job_waits_as_long_as_the_operation_does(
+    superuser_client, make_job, run_action, monkeypatch
+) -> None:
+    monkeypatch.setattr(actions, "LOCK_TIMEOUT", timedelta(0))
+    job = make_job("running")
+    with lock_until_awaited(job.pk):
+        assert run_action(superuser_client, "cancel_jobs", job) == ["1 running job was asked to stop."]
+
+
+def test_retry_of_limited_and_other_jobs_is_reported_in_one_sentence(
+    superuser_client, make_job, run_action
+) -> None:
+    jobs = make_job("failed", limit_key="api", limit_concurrency=1), make_job("failed")
+    assert run_action(superuser_client, "retry_jobs", *jobs) == ["2 jobs will run again."]
+    assert sorted(Job.objects.values_list("state", flat=True)) == ["blocked", "ready"]
 
 
 @pytest.mark.parametrize("atomic", [False, True])
@@ -303,7 +325,7 @@ def test_resubmitted_confirmation_retries_done_jobs_once(
     make_job("done")  # Not part of the confirmed selection.
     again = superuser_client.post(f"{JOBS}?state=done", answer, follow=True)
     assert [str(message) for message in again.context["messages"]] == [
-        "Retry: 2 jobs were not changed: the job has been claimed again."
+        "2 jobs were not changed: the job has been claimed again."
     ]
     assert set(Job.objects.values_list("state", flat=True)) == {"done"}
 
@@ -337,8 +359,8 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
         superuser_client.post(JOBS, {**data, "queue": "emials"})
     )
     assert run_action(superuser_client, "move_jobs", *jobs, queue="reports", priority="7") == [
-        "Move: 1 job changed: ready.",
-        "Move: 1 job was not changed: the job is running.",
+        "1 job was moved.",
+        "1 job was not changed: the job is running.",
         "No worker is serving queue reports. The jobs will wait until a worker is available.",
     ]
     assert Event.objects.get().note == "queue default -> reports, priority 0 -> 7"
@@ -376,7 +398,7 @@ def test_job_is_not_retried_if_it_was_claimed_again_after_page_loaded(
     Job.objects.update(generation=8)
     response = superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "7"}, follow=True)
     assert [str(message) for message in response.context["messages"]] == [
-        "Retry: 1 job was not changed: the job has been claimed again."
+        "1 job was not changed: the job has been claimed again."
     ]
     superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "8"})
     assert Job.objects.get().state == "ready"

@@ -37,7 +37,7 @@ def test_cancel_skips_a_job_that_started_if_the_tab_has_no_running_jobs(
     page = select_all(superuser_client, url, "cancel_jobs")
     claim_one()
     messages = submit(superuser_client, url, page)
-    skipped = "Cancel: 1 job was not changed: the job has started since it was selected."
+    skipped = "1 job was not changed: the job has started since it was selected."
     assert (skipped in messages, Job.objects.get(state="running").cancel_requested_at is None) == (
         is_skipped,
     ) * 2
@@ -49,7 +49,7 @@ def test_checked_job_that_has_left_the_tab_is_skipped(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:
     assert run_action(superuser_client, "cancel_jobs", make_job("running"), query="?state=ready") == [
-        "Cancel: 1 job was not changed: the job has started since it was selected."
+        "1 job was not changed: the job has started since it was selected."
     ]
     assert run_action(superuser_client, "delete_selected", make_job("ready"), query="?state=failed") == [
         "1 job not deleted: the job has been retried since it was selected."
@@ -93,7 +93,7 @@ def test_delete_link_skips_a_job_that_was_retried_after_its_page_was_shown(
 @pytest.mark.parametrize(
     ("action", "state", "outcome"),
     [
-        ("cancel", "running", "1 job changed: cancellation requested"),
+        ("cancel", "running", "1 running job was asked to stop"),
         ("retry", "failed", "not changed: the job has been claimed again"),
         ("retry", "done", "not changed: the job has been claimed again"),
     ],

@@ -7,9 +7,11 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+from django.db import connection
 from django.db.models import BooleanField
 from django.db.models.expressions import RawSQL
 from django.test import Client
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
@@ -213,3 +215,18 @@ def test_action_applies_to_confirmed_search_results_without_searching_again(
     monkeypatch.delattr(search.JobSearch, "run")
     superuser_client.post(f"{JOBS}?q=ada", get_form_data(confirmation))
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids
+
+
+def test_blocked_row_says_what_it_awaits_without_a_query(superuser_client: Client, make_job: MakeJob) -> None:
+    make_job()
+    superuser_client.get(JOBS)
+    with CaptureQueriesContext(connection) as queries:
+        assert "Waiting for" not in get_page_text(superuser_client.get(JOBS))
+    count = len(queries)
+    make_job("blocked", limit_key="<b>api")
+    make_job("blocked", limit_key="later", awaits_prerequisites=True)
+    with CaptureQueriesContext(connection) as queries:
+        text = get_page_text(superuser_client.get(JOBS))
+    assert "Waiting for the limit &lt;b&gt;api" in text and "Waiting for earlier steps" in text
+    assert text.count("Waiting for") == 2
+    assert len(queries) == count

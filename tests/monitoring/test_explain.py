@@ -90,6 +90,7 @@ def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
         get_history_summary(job_id)[0]
         == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
     )
+    assert "stuck in its own transaction" in get_history_summary(job_id)[1]
 
 
 def test_explanation_of_finished_job_shows_outcome() -> None:

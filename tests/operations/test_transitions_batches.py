@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import DatabaseError, DataError, connection, transaction
 
 from django_pgqueue import operations
@@ -17,7 +18,16 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.operations.selection import SelectedJob, read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
 from tests.support.rows import build_job_pruner, prune_until_done
-from tests.support.tools import DatabaseThread, new_job, new_jobs, row, session, wait_until_blocked
+from tests.support.tools import (
+    DatabaseThread,
+    claim_one,
+    lock_until_awaited,
+    new_job,
+    new_jobs,
+    row,
+    session,
+    wait_until_blocked,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -168,3 +178,26 @@ def test_jobs_of_a_reversed_queryset_are_selected_in_id_order() -> None:
     ids = new_jobs(3)
     selected = read_queryset(Job.objects.reverse(), "default")
     assert [job.id for job in selected] == ids
+
+
+@pytest.mark.slow
+def test_command_cancels_busy_jobs_behind_a_stuck_one_and_gives_advice(capsys) -> None:
+    new_jobs(3)
+    stuck, first, second = (claim_one().job_id for _ in range(3))
+    with session() as holder, lock_until_awaited(first), lock_until_awaited(second):
+        holder.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [stuck])
+        with pytest.raises(CommandError):
+            call_command("pgqueue", "jobs", "cancel", "--force", stuck, first, second)
+    assert [row(job).cancel_forced for job in (stuck, first, second)] == [None, True, True]
+    output = capsys.readouterr().out
+    assert "1 skipped: the job's row is locked; try again" in output
+    assert "Pause its queue, restart its worker, cancel the job, and resume the queue." in output
+
+
+def test_waiting_for_locks_ends_at_the_deadline(monkeypatch) -> None:
+    monkeypatch.setattr(transitions, "LOCK_WAIT", timedelta(hours=1))
+    new_jobs(3)
+    with session() as holder:
+        holder.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+        results = apply_to_all_jobs(build_cancel_operation(), within=timedelta(milliseconds=50))
+    assert results == {"the job's row is locked; try again": 3}

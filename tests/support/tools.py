@@ -140,6 +140,29 @@ def wait_until_blocked(pid: int) -> None:
     until(blocked, f"server process {pid} waits for a lock", within=WAIT_TIMEOUT)
 
 
+@contextmanager
+def lock_until_awaited(job_id: int) -> Iterator[None]:
+    """Lock a job's row until this thread waits for it. As between two fenced blocks, polling never finds it free."""
+    pid = backend_pid()
+    with session() as holder:
+
+        def release() -> None:
+            is_awaited = "SELECT pg_backend_pid() = ANY (pg_blocking_pids(%s))"
+            until(
+                lambda: holder.execute(is_awaited, [pid]).fetchone()[0],
+                "the lock is awaited",
+                within=WAIT_TIMEOUT,
+            )
+            holder.rollback()
+
+        holder.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
+        thread = DatabaseThread(release)
+        try:
+            yield
+        finally:
+            thread.result()
+
+
 class DatabaseThread:
     """Run a function on a thread with its own Django connection.
 

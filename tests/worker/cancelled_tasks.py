@@ -12,7 +12,7 @@ from datetime import timedelta
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_pgqueue import JobCancelled, JobContext, Middleware, task
+from django_pgqueue import DoNotRetry, JobCancelled, JobContext, Middleware, Retry, task
 from django_pgqueue.tasks.middleware import RunningAttempt
 from tests.integration.processes.notes import note, wait_for_gate
 from tests.worker.tasks import insert_effect
@@ -110,3 +110,47 @@ class WaitForCancellation(Middleware):
 @task(**OPTIONS, middleware=[WaitForCancellation])
 def start_late(context: JobContext) -> None:
     note("called", job=context.job_id)
+
+
+def refund(ending: str) -> None:
+    error = LookupError("the refund has failed")
+    match ending:
+        case "error":
+            raise error
+        case "Retry":
+            raise Retry
+        case "Retry with a cause":
+            raise Retry from error
+        case "DoNotRetry":
+            raise DoNotRetry
+        case "group":
+            raise ExceptionGroup("", [DoNotRetry()])
+
+
+@task(**OPTIONS)
+def refund_finally(context: JobContext, ending: str) -> None:
+    try:
+        note("started", job=context.job_id)
+        wait_until_cancelled(context)
+        context.check()
+    finally:
+        refund(ending)
+
+
+@task(**OPTIONS)
+async def arefund_finally(context: JobContext, ending: str) -> None:
+    try:
+        note("started", job=context.job_id)
+        while True:
+            await asyncio.sleep(0.01)
+            context.check()
+    finally:
+        refund(ending)
+
+
+@task(**OPTIONS)
+def save_batches(context: JobContext) -> None:
+    note("started", job=context.job_id)
+    while True:
+        with context.fence():
+            time.sleep(0.3)

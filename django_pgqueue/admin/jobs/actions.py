@@ -25,13 +25,15 @@ from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpR
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext, ngettext_lazy
 
-from ...constants import FINISHED_STATES, WAITING_STATES, parse_row_id
+from ...constants import FINISHED_STATES, WAITING_STATES, State, parse_row_id
 from ...db.routing import get_queue_database
 from ...formatting import format_number
 from ...models import Job
 from ...operations import transitions
 from ...operations.base import (
+    JOB_LOCKED,
     JOB_NOT_FOUND,
+    LOCKED_JOB_ADVICE,
     OperationResult,
     build_job_unchanged_result,
     format_job_ids,
@@ -58,7 +60,7 @@ LOCK_TIMEOUT = timedelta(seconds=1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobAction:
-    """The definition of an admin action on jobs: its name, label and confirmation question.
+    """The definition of an admin action on jobs: its name, label, confirmation question and success message.
 
     `operation` is the change to apply to each job. For a move, `MoveJobsForm` builds the real operation, and this
     one only determines which jobs can change.
@@ -67,6 +69,7 @@ class JobAction:
     name: str
     label: StrOrPromise
     question: StrOrPromise
+    success: StrOrPromise
     operation: JobOperation
 
 
@@ -74,18 +77,21 @@ RETRY = JobAction(
     name="retry",
     label=gettext_lazy("Retry"),
     question=ngettext_lazy("Retry %(count)s job?", "Retry %(count)s jobs?", "number"),
+    success=ngettext_lazy("%(count)s job will run again.", "%(count)s jobs will run again.", "number"),
     operation=transitions.RETRY_OPERATION,
 )
 CANCEL = JobAction(
     name="cancel",
     label=gettext_lazy("Cancel"),
     question=ngettext_lazy("Cancel %(count)s job?", "Cancel %(count)s jobs?", "number"),
+    success=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "number"),
     operation=transitions.build_cancel_operation(),
 )
 RUN_NOW = JobAction(
     name="run_now",
     label=gettext_lazy("Run now"),
     question=ngettext_lazy("Run %(count)s job now?", "Run %(count)s jobs now?", "number"),
+    success=ngettext_lazy("%(count)s job is now due.", "%(count)s jobs are now due.", "number"),
     operation=transitions.RUN_NOW_OPERATION,
 )
 MOVE = JobAction(
@@ -96,6 +102,7 @@ MOVE = JobAction(
         "Choose a new queue or priority for %(count)s jobs.",
         "number",
     ),
+    success=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "number"),
     operation=transitions.build_move_operation(),
 )
 JOB_ACTIONS = (RETRY, CANCEL, RUN_NOW, MOVE)
@@ -164,7 +171,7 @@ def perform_job_action(
         takewhile(lambda job: time.monotonic() < deadline, jobs),
         by=request.user.get_username(),
         using=get_queue_database(),
-        within=LOCK_TIMEOUT,
+        within=transitions.LOCK_WAIT if len(jobs) == 1 else LOCK_TIMEOUT,
     ):
         # Log each batch at once, because it stays committed if a later batch times out.
         log_admin_action(request, job_action, [job_id for job_id, result in batch.items() if result.changed])
@@ -376,36 +383,32 @@ def show_action_result_messages(
     request: HttpRequest, job_action: JobAction, results: Mapping[int, OperationResult], unprocessed: int
 ) -> None:
     """Show admin messages that say how many jobs an action changed or skipped, and why."""
-    accepted = Counter(result.message for result in results.values() if result.changed)
-    for reason, count in sorted(accepted.items()):
+    states = [result.state for result in results.values() if result.changed]
+    if running := states.count(State.RUNNING):
         text = ngettext(
-            "%(action)s: %(count)s job changed: %(outcome)s.",
-            "%(action)s: %(count)s jobs changed: %(outcome)s.",
-            count,
+            "%(count)s running job was asked to stop.", "%(count)s running jobs were asked to stop.", running
         )
-        messages.success(
-            request, text % {"action": job_action.label, "count": format_number(count), "outcome": _(reason)}
-        )
+        messages.success(request, text % {"count": format_number(running)})
+    if count := len(states) - running:
+        messages.success(request, job_action.success % {"number": count, "count": format_number(count)})
     for reason, count in _count_reasons_for_skipping(results):
         text = ngettext(
-            "%(action)s: %(count)s job was not changed: %(reason)s.",
-            "%(action)s: %(count)s jobs were not changed: %(reason)s.",
+            "%(count)s job was not changed: %(reason)s.",
+            "%(count)s jobs were not changed: %(reason)s.",
             count,
         )
-        messages.warning(
-            request, text % {"action": job_action.label, "count": format_number(count), "reason": reason}
-        )
+        messages.warning(request, text % {"count": format_number(count), "reason": reason})
+    if job_action.name == CANCEL.name and JOB_LOCKED in results.values():
+        messages.warning(request, _(LOCKED_JOB_ADVICE))
     if unprocessed:
         text = ngettext(
-            "%(action)s: %(count)s job was not processed within the time limit; run the action again.",
-            "%(action)s: %(count)s jobs were not processed within the time limit; run the action again.",
+            "%(count)s job was not processed within the time limit; run the action again.",
+            "%(count)s jobs were not processed within the time limit; run the action again.",
             unprocessed,
         )
-        messages.warning(request, text % {"action": job_action.label, "count": format_number(unprocessed)})
+        messages.warning(request, text % {"count": format_number(unprocessed)})
     if not (results or unprocessed):
-        messages.warning(
-            request, _("%(action)s: the selected jobs no longer exist.") % {"action": job_action.label}
-        )
+        messages.warning(request, _("The selected jobs no longer exist."))
 
 
 def confirm_deletion(

@@ -318,7 +318,7 @@ def build_postponement_error_expression() -> Case:
 def task_summary(job: JobRow) -> str:
     """Show a summary of the job in one table cell: its task, arguments and last error.
 
-    For a running job, also show the worker and the time left on the lease.
+    For a running job, also show the worker and the time left on the lease. For a blocked job, show what it awaits.
     """
     return format_html_join("", '<div class="pgqueue-job-{}">{}</div>', _iter_job_summary_lines(job))
 
@@ -335,6 +335,13 @@ def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     if job.state == State.RUNNING:
         lease = format_html(_("lease: {}"), display.lease_time_left(job))
         yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", display.last_worker(job), lease)
+    elif job.state == State.BLOCKED and job.awaits_prerequisites:
+        yield "blocked", _("Waiting for earlier steps")
+    elif job.state == State.BLOCKED:
+        yield (
+            "blocked",
+            format_html(_("Waiting for the limit {}"), _render_shortened_line(job.limit_key or "")),
+        )
 
 
 def _render_shortened_line(text: str) -> str:

@@ -1,8 +1,10 @@
 """In a child process, a cancellation interrupts the task as a timeout does, and lets it clean up."""
 
 import json
+import re
 
 import pytest
+from django.core.management import call_command
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness
@@ -149,3 +151,31 @@ def test_function_is_not_called_if_the_job_is_cancelled_in_its_middleware(harnes
 
     harness.wait_state(job, "cancelled")
     assert (harness.failures(job), harness.notes("called")) == ([(1, "cancelled", JOB_CANCELLED)], [])
+
+
+@slow
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+@pytest.mark.parametrize("task", ["refund_finally", "arefund_finally"])
+def test_only_an_error_in_the_cleanup_is_logged(harness: ProcessHarness, pool: str, task: str) -> None:
+    endings = ["error", "nothing", "Retry", "Retry with a cause", "DoNotRetry", "group"]
+    jobs = [harness.enqueue(f"{TASKS}.{task}", ending) for ending in endings]
+    worker = harness.worker("--pool", pool, "--concurrency", "6", "--batch", *LONG_LEASE_FLAGS, wait=False)
+    for job in jobs:
+        harness.wait_note("started", job)
+    operations.cancel(jobs)
+
+    assert worker.wait() == 0
+    assert harness.states() == {"cancelled": 6}
+    (line,) = re.findall(r".*after it was cancelled.*", worker.output)
+    assert re.search(rf"ERROR.*Job {jobs[0]} .*: the refund has failed", line)
+    assert "LookupError: the refund has failed" in worker.output
+
+
+@slow
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_command_cancels_a_job_between_its_fenced_blocks(harness: ProcessHarness, pool: str) -> None:
+    job = harness.enqueue(f"{TASKS}.save_batches")
+    harness.worker("--pool", pool, *LONG_LEASE_FLAGS, wait=False)
+    harness.wait_note("started", job)
+    call_command("pgqueue", "jobs", "cancel", job, "--force")
+    harness.wait_state(job, "cancelled")
