@@ -7,6 +7,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from django.apps import apps
 
 from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.compat import TaskResultDoesNotExist
@@ -179,6 +180,14 @@ def test_error_in_function_called_at_import_is_reported_with_traceback(
 def test_missing_package_is_a_warning_only_in_third_party_app(app, check_id, monkeypatch) -> None:
     monkeypatch.setitem(registry._IMPORT_RESULTS, f"{app}.tasks", ModuleNotFoundError(name="celery"))
     assert [message.id for message in check_queue_configuration()] == [f"django_pgqueue.{check_id}"]
+
+
+def test_missing_package_is_an_error_in_a_project_that_is_installed_as_a_wheel(monkeypatch) -> None:
+    monkeypatch.setattr(apps.get_app_config("shop"), "path", "/venv/site-packages/testproject/shop")
+    monkeypatch.setitem(
+        registry._IMPORT_RESULTS, "testproject.shop.tasks", ModuleNotFoundError(name="requests")
+    )
+    assert [message.id for message in check_queue_configuration()] == ["django_pgqueue.E021"]
 
 
 def test_system_check_reports_misspelled_task_module(settings) -> None:
