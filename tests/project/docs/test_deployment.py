@@ -20,6 +20,7 @@ import pytest
 import yaml
 
 from django_pgqueue.worker.process.process_exit import EXIT_TIMEOUT_SECONDS
+from tests.integration.projects.project import Project
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.harness import ProcessHarness
 
@@ -126,6 +127,11 @@ def test_connection_count_matches_documented_formula(harness: ProcessHarness, po
     harness.open("end")
 
 
+(SENTRY_EXAMPLE,) = re.findall(
+    r"```python\n([^`]*sentry_sdk[^`]*)```", (ROOT / "docs/howto/monitoring.md").read_text()
+)
+
+
 class Sentry(ThreadingHTTPServer):
     """A fake Sentry server that collects events."""
 
@@ -134,6 +140,7 @@ class Sentry(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), EnvelopeHandler)
         self.events: list[dict[str, Any]] = []
+        self.envelopes: list[str] = []
         threading.Thread(target=self.serve_forever, name="sentry").start()
 
     @property
@@ -149,6 +156,7 @@ class EnvelopeHandler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         if self.headers["Content-Encoding"] == "gzip":
             body = gzip.decompress(body)
+        self.server.envelopes.append(body.decode())
         _, *lines = body.splitlines()
         for header, payload in zip(lines[::2], lines[1::2], strict=False):
             if json.loads(header)["type"] == "event":
@@ -181,9 +189,7 @@ def test_sentry_receives_one_event_per_failure(
     harness: ProcessHarness, sentry: Sentry, tmp_path: Path, pool: str, level: str, expected: list[str]
 ) -> None:
     """The job fails twice. The first attempt is reported only at the WARNING level."""
-    guide = (ROOT / "docs/howto/monitoring.md").read_text()
-    (example,) = re.findall(r"```python\n([^`]*sentry_sdk[^`]*)```", guide)
-    settings = example.replace("event_level=logging.ERROR", f"event_level=logging.{level}")
+    settings = SENTRY_EXAMPLE.replace("event_level=logging.ERROR", f"event_level=logging.{level}")
     settings += "\nlogging.basicConfig()\n"  # Gives Django's logger a handler on every version.
     (tmp_path / "sentry_settings.py").write_text(
         f"from tests.integration.processes.settings import *\n\n{settings}"
@@ -213,6 +219,90 @@ def test_sentry_receives_one_event_per_failure(
     assert (last["type"], last["value"]) == ("Deliberate", "always")
     assert last["stacktrace"]["frames"][-1]["function"] == "fail"
     assert not any("vars" in frame for frame in last["stacktrace"]["frames"])
+
+
+SETTINGS_WITH_EMAIL_AND_CELERY = """
+    import django
+
+    logging.basicConfig(level=logging.INFO)
+    INSTALLED_APPS += ["django_pgqueue.contrib.celery"]
+    TASKS["default"]["QUEUES"] = []
+    TASKS["default"]["OPTIONS"]["MAX_ATTEMPTS"] = 1
+    CELERY_APP = "mysite.tasks:app"
+    CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
+    CELERY_BROKER_URL = "pgqueue://"
+    if django.VERSION >= (6, 1):
+        MAILERS = {
+            "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "smtp"}},
+            "smtp": {"OPTIONS": {"host": "127.0.0.1", "port": 1}},
+        }
+    else:
+        EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = "django_pgqueue.mail.EmailBackend", "127.0.0.1", 1
+"""
+VIEW_THAT_ENQUEUES_A_SECRET = """
+    import logging, os
+
+    from celery import Celery
+    from django.core.mail import send_mail
+    from django.http import HttpResponse
+
+    app = Celery("mysite")
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+
+    @task
+    def native(value):
+        raise LookupError("native task")
+
+    @app.task(sensitive_arguments=["value"], autoretry_for=[LookupError], max_retries=1, default_retry_delay=0)
+    def legacy(value, fails):
+        if fails:
+            raise LookupError("Celery task")
+
+    def view(request):
+        value = os.environ["ARGUMENT"]
+        legacy.delay(value, False)
+        legacy.delay(value=value, fails=True)
+        send_mail(value, value, "shop@example.com", [f"{value}@example.com"])
+        native.enqueue(value)
+        native.enqueue_many([value])
+        logging.error("error in the view", stack_info=True)
+        return HttpResponse()
+"""
+WSGI_REQUEST = """
+    from wsgiref.util import setup_testing_defaults
+    from mysite.wsgi import application
+
+    setup_testing_defaults(environ := {})
+    response = application(environ, print)
+    list(response), response.close()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pool", "traces"), [("processes", None), ("processes", 1.0), ("threads", 1.0)])
+def test_sentry_receives_no_argument(
+    sentry: Sentry, tmp_path: Path, scratch: str, monkeypatch, pool, traces
+) -> None:
+    project = Project(tmp_path, scratch)
+    project.manage("migrate")
+    monkeypatch.setenv("SENTRY_DSN", sentry.dsn)
+    monkeypatch.setenv("ARGUMENT", "reset-link-4711")
+    project.append(
+        "mysite/settings.py", SENTRY_EXAMPLE.replace(".init(", f".init(traces_sample_rate={traces},")
+    )
+    project.append("mysite/settings.py", SETTINGS_WITH_EMAIL_AND_CELERY)
+    project.append("mysite/tasks.py", VIEW_THAT_ENQUEUES_A_SECRET)
+    project.append("mysite/urls.py", "from .tasks import view\nurlpatterns += [path('', view)]")
+    assert "200 OK" in project.shell(WSGI_REQUEST)
+    assert project.sql("UPDATE django_pgqueue_job SET max_attempts = 1 WHERE task ~ 'mail' RETURNING id")
+    project.manage("runworker", "--batch", "--pool", pool, "--concurrency", "1")
+
+    sent = "\n".join(sentry.envelopes)
+    errors = {event["exception"]["values"][-1]["value"] for event in sentry.events if "exception" in event}
+    assert {"native task", "Celery task"} < errors and "ConnectionRefusedError" in sent
+    assert "error in the view" in sent and "INSERT INTO django_pgqueue_job" in sent
+    assert bool(re.search(r'"type": ?"span"', sent)) == bool(traces)
+    assert [sent[match.start() - 200 : match.end()] for match in re.finditer("reset-link-4711", sent)] == []
 
 
 def run_worker_with_settings(harness: ProcessHarness, directory: Path, source: str) -> str:

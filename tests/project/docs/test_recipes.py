@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock, call, patch
 
 import django
 import pytest
+from django.contrib.auth.models import AnonymousUser, User
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext, isolate_apps
 from django.utils import timezone
@@ -101,10 +102,14 @@ def test_completed_job_enqueues_follow_up(open_page) -> None:
 def test_view_returns_result_or_job_id(open_page, rf) -> None:
     with open_page("docs/recipes/wait-for-result.md", export_orders=echo) as page:
         examples = page.run()
+        anonymous, get, post = rf.post("/"), rf.get("/"), rf.post("/")
+        anonymous.user, get.user, post.user = AnonymousUser(), User(), User()
+        assert [examples.export_view(request).status_code for request in (anonymous, get)] == [302, 405]
+        assert not Job.objects.exists()
         with patch.object(JobResult, "wait", side_effect=TimeoutError):
-            assert examples.export_view(rf.post("/")).status_code == 202
+            assert examples.export_view(post).status_code == 202
         with patch.object(JobResult, "wait", lambda result, timeout: (run_jobs(), result.refresh())):
-            assert json.loads(examples.export_view(rf.post("/")).content) == {"status": "SUCCESSFUL"}
+            assert json.loads(examples.export_view(post).content) == {"status": "SUCCESSFUL"}
         result = echo.enqueue("2027-01")
         run_jobs()
         with patch.object(examples.connections, "close_all") as close_all:

@@ -103,6 +103,25 @@ def test_interrupted_backfill_updates_each_row_once(open_recipe, harness, signal
     assert shop.Backfill.objects.get().is_done
 
 
+def test_backfill_can_be_stopped_during_a_batch_and_continued(open_recipe, harness) -> None:
+    (stop,) = re.findall(r"`(Backfill\.objects[^`]*)`", (ROOT / "docs/recipes/backfill.md").read_text())
+    shop = open_recipe("docs/recipes/backfill.md")
+    shop.Customer.objects.bulk_create(shop.Customer() for _ in range(3200))
+    shop.grant_points.enqueue()
+    worker = run_until(harness, 'UPDATE "shop_customer"', count=2)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(call_and_disconnect, eval, stop, {"Backfill": shop.Backfill})
+        harness.wait(lambda: is_waiting_for_lock(harness), "the update waits for the batch")
+        harness.open(str(worker.pid))
+    wait_until_idle(harness)
+    assert shop.Customer.objects.filter(points=0).exists()
+
+    shop.Backfill.objects.update(is_done=False)
+    shop.grant_points.enqueue()
+    wait_until_idle(harness)
+    assert Counter(shop.Customer.objects.values_list("points", flat=True)) == {100: 3200}
+
+
 @with_each_signal
 def test_first_copies_of_webhooks_arrive_in_order(open_recipe, harness, signal) -> None:
     shop = open_recipe("docs/recipes/ordered-webhooks.md")
