@@ -183,8 +183,8 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
 def _build_longest_wait_card(data: Overview) -> SummaryCard:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
     has_timed_out = any(queue.status.has_count_timed_out for queue in data.queues)
-    is_blocked = not (waits or has_timed_out)
-    if is_blocked:
+    is_nothing_due = not (waits or has_timed_out)
+    if is_nothing_due:
         waits = [(queue.oldest_blocked.age, queue) for queue in data.queues if queue.oldest_blocked]
     if not waits:
         note = _("counting timed out") if has_timed_out else _("no job is due")
@@ -194,7 +194,7 @@ def _build_longest_wait_card(data: Overview) -> SummaryCard:
     return SummaryCard(
         label=_("Oldest wait"),
         value=format_duration(age),
-        note=(_("blocked in queue %(queue)s") if is_blocked else note) % {"queue": queue.name},
+        note=(_("blocked in queue %(queue)s") if is_nothing_due else note) % {"queue": queue.name},
         url=admin_url("job_changelist", queue=queue.name),
         severity="warning" if queue.health in health.UNHEALTHY_STATUSES else "",
     )

@@ -28,8 +28,9 @@ T = TypeVar("T")
 # insufficient resources, operator intervention, system error.
 _OUTAGE_CLASSES = frozenset({"08", "25", "28", "40", "53", "57", "58"})
 LOCK_NOT_AVAILABLE = "55P03"
+DEADLOCK_DETECTED = "40P01"
 # serialization_failure and deadlock_detected. PostgreSQL has rolled the transaction back, so a retry is safe.
-_CONFLICTS = frozenset({"40001", "40P01"})
+_CONFLICTS = frozenset({"40001", DEADLOCK_DETECTED})
 
 
 def get_sqlstate(error: BaseException) -> str | None:

@@ -84,7 +84,7 @@ JOB_NOT_FOUND = build_job_unchanged_result(gettext_noop("the job no longer exist
 JOB_LOCKED = build_job_unchanged_result(gettext_noop("the job's row is locked; try again"))
 LOCKED_JOB_ADVICE = gettext_noop(
     "If a job stays locked, it may be stuck in its own transaction. Pause its queue, restart its worker, cancel the"
-    " job, and resume the queue."
+    " job, and resume the queue. Kill the worker if it does not stop."
 )
 
 _WRONG_STATE_MESSAGES: dict[str, str] = {

@@ -241,7 +241,7 @@ def test_action_skips_locked_row_after_timeout(
         "1 running job was asked to stop.",
         "1 job was not changed: the job's row is locked; try again.",
         "If a job stays locked, it may be stuck in its own transaction. Pause its queue, restart its worker, cancel the"
-        " job, and resume the queue.",
+        " job, and resume the queue. Kill the worker if it does not stop.",
     ]
 
 

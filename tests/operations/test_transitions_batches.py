@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -201,3 +203,30 @@ def test_waiting_for_locks_ends_at_the_deadline(monkeypatch) -> None:
         holder.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
         results = apply_to_all_jobs(build_cancel_operation(), within=timedelta(milliseconds=50))
     assert results == {"the job's row is locked; try again": 3}
+
+
+@pytest.mark.slow
+def test_stuck_job_does_not_use_up_a_short_deadline(monkeypatch) -> None:
+    monkeypatch.setattr(transitions, "LOCK_WAIT", timedelta(minutes=1))
+    stuck, busy = new_jobs(2)
+    with session() as holder, lock_until_awaited(busy):
+        holder.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [stuck])
+        apply_to_all_jobs(build_cancel_operation(), within=timedelta(seconds=5))
+    assert (row(stuck).state, row(busy).state) == ("ready", "cancelled")
+
+
+@pytest.mark.slow
+def test_transactions_that_await_each_others_jobs_report_them_as_locked() -> None:
+    barrier = threading.Barrier(2, timeout=30)
+
+    @transaction.atomic
+    def cancel_all(first: int) -> Counter[str]:
+        operations.cancel(first)
+        barrier.wait()
+        results = apply_to_all_jobs(build_cancel_operation(), within=timedelta(seconds=3))
+        barrier.wait()
+        return results
+
+    for thread in [DatabaseThread(partial(cancel_all, job)) for job in new_jobs(2)]:
+        assert thread.result()["the job's row is locked; try again"] == 1
+    assert Job.objects.filter(state="cancelled").count() == 2

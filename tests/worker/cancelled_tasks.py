@@ -154,3 +154,10 @@ def save_batches(context: JobContext) -> None:
     while True:
         with context.fence():
             time.sleep(0.3)
+
+
+@task(**OPTIONS)
+def refund_without_check(context: JobContext) -> None:
+    note("started", job=context.job_id)
+    wait_until_cancelled(context)
+    refund("error")

@@ -1,5 +1,6 @@
 """Celery's remote control commands are answered from the queue's tables."""
 
+import re
 import socket
 from collections.abc import Callable
 
@@ -217,6 +218,26 @@ def test_celery_call_sends_a_task(site: Site) -> None:
     command = site.start("celery", "-A", "mysite", "call", "mysite.tasks.add", "--args=[1, 2]")
     assert command.wait() == 0, command.output
     assert site.wait_for_result(command.output.split()[-1]) == ("SUCCESS", 3)
+
+
+@pytest.mark.parametrize("retries", [False, True])
+def test_terminated_task_stays_cancelled_and_its_error_is_logged_once(
+    each_site: Site, key: str, retries: bool
+) -> None:
+    site = each_site
+    celery_id = site.run("r = fail_in_cleanup.delay(key, retries); r.id", key=key, retries=retries)
+    site.wait_for_note(key, "waiting")
+    site.run("operations.cancel(id, force=True).changed", id=site.jobs(celery_id)[0].id)
+    assert site.call("r")[0] == "REVOKED"
+    site.open_gate(key)  # A thread is still running.
+
+    def find_errors() -> list[str]:
+        return re.findall(rf"ERROR.*{key}", site.workers[0].output)
+
+    site.wait_until(find_errors, "the error is logged")
+    (error,) = find_errors()
+    assert "after it was told to stop" in error
+    assert [job.state for job in site.jobs(celery_id)] == ["cancelled"]
 
 
 @pytest.mark.nightly_variants

@@ -263,3 +263,4 @@ def test_readable_arguments_do_not_expand_tiny_floats(site: Site) -> None:
     (job,) = site.wait_for_jobs(celery_id)
     [(size,)] = site.sql("SELECT length(payload::text) FROM django_pgqueue_job WHERE id = %s", job.id)
     assert size < 50_000
+    assert [["5e-324"] * 100] * 10 in job.payload["kwargs"].values()

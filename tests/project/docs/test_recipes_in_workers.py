@@ -110,11 +110,11 @@ def test_backfill_can_be_stopped_during_a_batch_and_continued(open_recipe, harne
     shop.grant_points.enqueue()
     worker = run_until(harness, 'UPDATE "shop_customer"', count=2)
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(call_and_disconnect, eval, stop, {"Backfill": shop.Backfill})
+        update = thread.submit(call_and_disconnect, eval, stop, {"Backfill": shop.Backfill})
         harness.wait(lambda: is_waiting_for_lock(harness), "the update waits for the batch")
         harness.open(str(worker.pid))
     wait_until_idle(harness)
-    assert shop.Customer.objects.filter(points=0).exists()
+    assert update.result() == 1 and shop.Customer.objects.filter(points=0).exists()
 
     shop.Backfill.objects.update(is_done=False)
     shop.grant_points.enqueue()

@@ -166,7 +166,7 @@ def test_only_an_error_in_the_cleanup_is_logged(harness: ProcessHarness, pool: s
 
     assert worker.wait() == 0
     assert harness.states() == {"cancelled": 6}
-    (line,) = re.findall(r".*after it was cancelled.*", worker.output)
+    (line,) = re.findall(r".*after it was told to stop.*", worker.output)
     assert re.search(rf"ERROR.*Job {jobs[0]} .*: the refund has failed", line)
     assert "LookupError: the refund has failed" in worker.output
 
@@ -179,3 +179,16 @@ def test_command_cancels_a_job_between_its_fenced_blocks(harness: ProcessHarness
     harness.wait_note("started", job)
     call_command("pgqueue", "jobs", "cancel", job, "--force")
     harness.wait_state(job, "cancelled")
+
+
+@slow
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_error_is_logged_once_if_the_task_never_notices_its_cancellation(
+    harness: ProcessHarness, max_attempts: int
+) -> None:
+    job = harness.enqueue(f"{TASKS}.refund_without_check", max_attempts=max_attempts)
+    worker = harness.worker("--pool", "threads", "--batch", *LONG_LEASE_FLAGS, wait=False)
+    harness.wait_note("started", job)
+    operations.cancel(job)
+    assert worker.wait() == 0
+    assert len(re.findall("ERROR.*the refund has failed", worker.output)) == 1, worker.output

@@ -372,6 +372,14 @@ def spin(key, on_soft_limit="raise"):
         raise
 
 
+@shared_task(autoretry_for=[KeyError], default_retry_delay=0)
+def fail_in_cleanup(key, retries):
+    try:
+        wait_at_gate(key)
+    finally:
+        raise (KeyError if retries else ValueError)(key)
+
+
 @shared_task
 def hold_lock(key, is_stubborn=False):
     try:
