@@ -240,6 +240,22 @@ def test_terminated_task_stays_cancelled_and_its_error_is_logged_once(
     assert [job.state for job in site.jobs(celery_id)] == ["cancelled"]
 
 
+@pytest.mark.parametrize("reaction", ["return", "ignore", "reject", "retry"])
+def test_terminated_task_does_not_try_to_save_its_own_outcome(site: Site, key: str, reaction: str) -> None:
+    celery_id = site.run("outlive_termination.apply_async(args, link=add.si(1, 2)).id", args=[key, reaction])
+    pid = site.wait_for_note(key, "waiting")["pid"]
+    site.run("operations.cancel(id).changed", id=site.jobs(celery_id)[0].id)
+    site.wait_until(lambda: not psutil.pid_exists(pid), "the child has exited")
+
+    (job,) = site.wait_for_jobs(celery_id)
+    assert job.state == "cancelled"
+    assert (
+        site.sql("SELECT id FROM django_pgqueue_rejection WHERE job_id = %s AND action = 'complete'", job.id)
+        == []
+    )
+    assert len(re.findall(rf"ERROR.*{key}", site.workers[0].output)) == (reaction == "retry")
+
+
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_stubborn", [False, True])
 @pytest.mark.parametrize("how", ["terminate", "time limit"])

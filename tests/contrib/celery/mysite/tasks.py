@@ -380,6 +380,19 @@ def fail_in_cleanup(key, retries):
         raise (KeyError if retries else ValueError)(key)
 
 
+@shared_task(bind=True)
+def outlive_termination(self, key, reaction):
+    with suppress(SystemExit):
+        wait_at_gate(key)
+    if reaction == "retry":
+        try:
+            raise KeyError(key)
+        except KeyError:
+            self.retry()
+    elif reaction != "return":
+        raise {"ignore": Ignore, "reject": Reject}[reaction](key)
+
+
 @shared_task
 def hold_lock(key, is_stubborn=False):
     try:
