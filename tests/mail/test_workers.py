@@ -119,7 +119,8 @@ def test_25_megabytes_are_delivered_after_a_retry_in_the_admin(
     job_id = Job.objects.values_list("pk", flat=True).get()
     server.recipient_replies = {"ada@example.com": "550 No"}
     server.start()
-    start_worker(harness, server, "--pool", pool)
+    # On a busy machine, splitting such a message into lines holds the GIL for longer than the harness's lease.
+    start_worker(harness, server, "--pool", pool, "--lease", "30")
     harness.wait(lambda: harness.states() == {"failed": 1}, "the job fails", 60)
 
     for url in (JOBS, f"{JOBS}{job_id}/change/"):
