@@ -178,7 +178,7 @@ def explain_current_job_state(
 ) -> tuple[JobHistoryMessage, ...]:
     """Describe the job's current state, including any prerequisite, limit or pause that delays it."""
     job = records.job
-    blocker = describe_blocking_prerequisite(job, prerequisites, records.failures)
+    blocker = describe_blocking_prerequisite(job, prerequisites, records.failures, using)
     if blocker is not None:
         sentences = [blocker]
     elif job.state == State.BLOCKED and job.limit_key is not None:
@@ -813,7 +813,10 @@ def _fetch_related_jobs(allow_failures: dict[int, bool], using: str) -> list[Rel
 
 
 def describe_blocking_prerequisite(
-    job: HistoryJob, prerequisites: PrerequisiteOrDependentList | None, failures: Iterable[HistoryFailure]
+    job: HistoryJob,
+    prerequisites: PrerequisiteOrDependentList | None,
+    failures: Iterable[HistoryFailure],
+    using: str,
 ) -> JobHistoryMessage | None:
     """Describe the prerequisite job that this job is waiting for or was cancelled because of.
 
@@ -823,10 +826,12 @@ def describe_blocking_prerequisite(
         return None
     failed = [each for each in prerequisites.jobs if each.is_failed_prerequisite]
     if job.state == State.BLOCKED:
-        if failed and failed[0].state:  # Retrying another of its prerequisites has restored the job.
-            return _build_history_message(
-                _("blocked: first retry job {job}"), job=failed[0].id_and_state_for_display
-            )
+        if failed:  # Retrying another of its prerequisites has restored the job.
+            causes = find_failed_prerequisites([failed[0].job_id], using=using)
+            state, job_id = causes.get(failed[0].job_id, (failed[0].state, failed[0].job_id))
+            if state:  # A deleted job cannot be retried.
+                reference = ModelObjectReference(model_name="job", key=str(job_id), state=state)
+                return _build_history_message(_("blocked: first retry job {job}"), job=reference)
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
             return _build_history_message(
                 _("blocked: waiting for job {job}"), job=unfinished[0].id_and_state_for_display

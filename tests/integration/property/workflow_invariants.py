@@ -1,4 +1,4 @@
-"""Tasks, snapshots and invariants for the workflow property tests."""
+"""Tasks, strategies, snapshots and invariants for the workflow property tests."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from django.db.models.functions import Now
+from hypothesis import strategies as st
 
-from django_pgqueue import Limit, task
+from django_pgqueue import Limit, chain, group, task
 from django_pgqueue.models import Job, Prerequisite
+from django_pgqueue.tasks.workflows import Step, Workflow
 
 HOUR = timedelta(hours=1)
 UNSUCCESSFUL = ("failed", "cancelled")
@@ -27,6 +29,18 @@ TASKS = {
     "later": plain.using(run_after=HOUR),
     "expires": plain.using(expires=HOUR),
 }
+
+
+@st.composite
+def build_workflows(draw: st.DrawFn, steps: st.SearchStrategy[Step], depth: int = 0) -> Workflow:
+    """Draw a chain of steps and groups, with up to two further levels of chains inside the groups."""
+    members = steps | build_workflows(steps, depth + 1) if depth < 2 else steps
+    part = st.lists(members, max_size=2 if depth else 3).map(group) | steps
+    first, *rest = [draw(part), draw(steps)] if depth else draw(st.lists(part, min_size=1, max_size=4))
+    workflow = chain(draw(steps), first) if draw(st.booleans()) else chain(first)
+    for each in rest:
+        workflow = workflow.then(each, run_anyway=draw(st.sampled_from([False, False, True])))
+    return workflow
 
 
 class JobSnapshot(NamedTuple):

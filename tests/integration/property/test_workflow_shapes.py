@@ -1,0 +1,82 @@
+"""Check the results and the admin's stages of random nested workflows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+from unittest import mock
+from zlib import crc32
+
+import pytest
+from django.test import override_settings
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from django_pgqueue import JobContext, task
+from django_pgqueue.compat import TaskResultStatus
+from django_pgqueue.models import Prerequisite
+from django_pgqueue.monitoring import workflows
+from django_pgqueue.tasks.workflows import Part, Step, Workflow
+from django_pgqueue.testing import run_jobs
+from tests.integration.property.workflow_invariants import build_workflows
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
+examples = settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+
+
+def checksum(*values: Any) -> int:
+    return crc32(repr(values).encode())
+
+
+@task(takes_context=True, max_attempts=1)
+def combine(context: JobContext, number: int) -> int:
+    if not number:
+        raise ValueError
+    return checksum(number, *context.results)
+
+
+WORKFLOWS = build_workflows(st.sampled_from([*range(1, 8), 0]).map(combine.s))
+
+
+def evaluate(part: Part, inputs: list[int | None], can_run: bool) -> list[int | None]:
+    """Return each step's value in written order, or None if the step fails or is cancelled."""
+    if isinstance(part, Step):
+        return [checksum(*part.args, *inputs) if can_run and part.args[0] else None]
+    values = []
+    for stage in part.stages:
+        can_run = can_run or stage.allow_failure
+        branches = [evaluate(member, inputs, can_run) for member in stage.members]
+        values += [value for branch in branches for value in branch]
+        if inputs := [branch[-1] for branch in branches]:
+            can_run = None not in inputs
+    return values
+
+
+@pytest.mark.parametrize("backend", ["backend.PgQueueBackend", "testing.ImmediateBackend"])
+@examples
+@given(workflow=WORKFLOWS)
+def test_results_match_a_direct_evaluation(backend: str, workflow: Workflow) -> None:
+    with override_settings(TASKS={"default": {"BACKEND": f"django_pgqueue.{backend}"}}):
+        results = workflow.enqueue()
+        if backend.endswith("PgQueueBackend"):
+            run_jobs(raise_errors=False)
+        values = [None if each.status == TaskResultStatus.FAILED else each.return_value for each in results]
+    assert values == evaluate(workflow, [], can_run=True)
+
+
+@examples
+@given(workflow=WORKFLOWS)
+@mock.patch.object(workflows, "MAX_ADJACENT_STAGES", 100)
+def test_connected_jobs_show_the_same_stages_in_dependency_order(workflow: Workflow) -> None:
+    ids = workflow.enqueue().ids
+    dependencies = Prerequisite.objects.filter(job_id__in=ids).values_list("depends_on_id", "job_id")
+    connected: dict[int, set[int]] = {}
+    for earlier, later in dependencies:
+        merged = connected.get(earlier, {earlier}) | connected.get(later, {later})
+        connected |= dict.fromkeys(merged, merged)
+    stages = {pk: workflows.get_workflow_progress(pk, using="default").stages for pk in connected}
+    positions = {pk: [stage.is_current for stage in stages[pk]].index(True) for pk in connected}
+    assert all(positions[earlier] < positions[later] for earlier, later in dependencies)
+    for pk, others in connected.items():
+        totals = dict(enumerate(stage.total for stage in stages[pk]))
+        assert totals == Counter(positions[other] for other in others)
