@@ -9,11 +9,18 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import chain, group, task
+from django_pgqueue import chain, group, operations, task
 from django_pgqueue.jobs.outcomes import AttemptOutcome
+from django_pgqueue.models import Job
+from django_pgqueue.operations.transitions import RETRY
 from django_pgqueue.policies.schedules import Scheduler
-from django_pgqueue.policies.workflows import WAITING_DEPENDENTS, cancel_dependents, unblock_dependents
-from tests.integration.plans.explain import explain
+from django_pgqueue.policies.workflows import (
+    UNBLOCK_DEPENDENTS,
+    WAITING_DEPENDENTS,
+    cancel_dependents,
+    unblock_dependents,
+)
+from tests.integration.plans.explain import explain, explain_all
 from tests.integration.property.stepped_worker import SteppedWorker
 
 GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
@@ -117,3 +124,47 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}
         assert not over, measured
     assert count_buffers(Scheduler(using="default").run_once) <= 8  # none is due
+
+
+@pytest.mark.slow
+@pytest.mark.compat
+@pytest.mark.django_db
+@pytest.mark.parametrize("prepared", [False, True])
+def test_cancelling_a_large_group_hashes_the_affected_jobs_in_every_batch(prepared: bool) -> None:
+    first_id = chain(nothing.s(), group([nothing.s()] * GROUP), nothing.s()).enqueue().ids[0]
+    Job.objects.filter(pk=first_id).update(state="failed")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SET LOCAL work_mem = '64kB'"
+        )  # The planner then treats the group like a much larger one.
+    plans = explain_all(
+        lambda: cancel_dependents([first_id], using="default"), using="default", prepared=prepared
+    )
+    assert [plan.rows for _, plan in plans] == [5000, 5000, 1]
+    for _, plan in plans:
+        assert any("hashed SubPlan" in node.get("Filter", "") for node in plan.nodes()), plan
+        assert {
+            node["Actual Loops"]
+            for node in plan.nodes()
+            if node.get("CTE Name") == "affected" and node["Node Type"] == "CTE Scan"
+        } == {1}
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+def test_large_group_is_rechecked_and_restored_in_batches() -> None:
+    first_id = chain(nothing.s(), group([nothing.s()] * 2500)).enqueue().ids[0]
+    rechecked, restored = [], []
+
+    def record_batch_sizes(execute: Any, statement: str, params: Any, *args: Any) -> Any:
+        if statement == UNBLOCK_DEPENDENTS:
+            rechecked.append(len(params["children"]))
+        elif statement == RETRY.format(wait="") and first_id not in params["ids"]:
+            restored.append(len(params["ids"]))
+        return execute(statement, params, *args)
+
+    with connection.execute_wrapper(record_batch_sizes):
+        operations.cancel(first_id)
+        operations.retry(first_id)
+    assert (rechecked, restored) == ([0, 500, 500, 500, 500], [1000, 1000, 500])
+    assert Job.objects.filter(state="blocked").count() == 2500
