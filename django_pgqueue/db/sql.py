@@ -34,6 +34,12 @@ def fetch_all(sql: str, params: Mapping[str, Any] | Sequence[Any] | None, using:
         return list(cursor.fetchall())
 
 
+def compact_sql(sql: str) -> str:
+    """Remove comment lines and indentation. psycopg parses a statement of over 4,096 bytes again on every call."""
+    lines = [line for line in sql.splitlines() if not line.lstrip().startswith("--")]
+    return " ".join(" ".join(lines).split())
+
+
 # A job's claim time in microseconds since the epoch, as in `Lease.claimed`. It is -1 for a NULL or infinite time.
 CLAIM_TIME = """CASE WHEN isfinite(j.last_attempted_at) THEN (extract(epoch FROM j.last_attempted_at) * 1000000)::bigint
                    ELSE -1 END"""

@@ -19,9 +19,10 @@ from psycopg.sql import Literal
 
 from ..constants import LEASE, MAX_WORKER_IDS
 from ..db.routing import get_queue_database
-from ..db.sql import CLAIM_TIME, fetch_all
+from ..db.sql import compact_sql, fetch_all
 from ..models import Job
 from .lease import (
+    LEASE_COLUMNS,
     QUEUE_START,
     Lease,
     LeaseKey,
@@ -79,6 +80,66 @@ class ClaimSize:
 ANY_JOB = JobSelection()
 ONE_JOB = ClaimSize()
 
+# `jobs.reclaim` shares these two fragments.
+# 2147483646 is one less than PostgreSQL's largest integer, so adding 1 cannot overflow and fail the whole batch.
+NEXT_ATTEMPT = "LEAST(j.attempts, 2147483646) + 1"
+# The assignments that record a claim's worker and time. Only the last MAX_WORKER_IDS workers are kept: entry i
+# belongs to generation `generation - cardinality(worker_ids) + i`.
+RECORD_CLAIM = f"""
+        worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {MAX_WORKER_IDS - 2}, 1):],
+        started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
+_IS_RESERVED = "(%(reserves)s AND attempts = 0 AND (max_attempts = 1 OR expires_at IS NOT NULL))"
+
+# `claim()` fills in {locking_query}, which selects one queue's ready jobs FOR UPDATE SKIP LOCKED.
+# Indexes: pgqueue_job_ready, scanned once per queue, and the primary key.
+CLAIM = compact_sql(f"""
+    -- 1. Lock jobs from each queue in turn, up to the limit, and number them. Without MATERIALIZED, a plan based
+    --    on stale statistics can repeat the scan and exceed the limit.
+    WITH candidate AS MATERIALIZED (
+        SELECT id, payload,
+               has_rate_limit OR needs_isolation
+                   OR ((attempts >= max_attempts - 1 OR expires_at IS NOT NULL) AND NOT {_IS_RESERVED}) AS needs_slot,
+               needs_isolation, row_number() OVER () AS number
+        FROM (
+            SELECT job.*
+            FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
+                AS wanted (queue, negated_priority, id)
+            CROSS JOIN LATERAL ({{locking_query}} LIMIT %(limit)s) AS job
+            LIMIT %(limit)s
+        ) AS locked
+    ),
+    -- 2. Beyond the free slots, find the first job that needs a slot or exceeds the budget for payloads. The LIMIT
+    --    keeps PostgreSQL from reading the remaining payloads, which may be large.
+    cutoff AS (
+        SELECT number
+        FROM (
+            SELECT number, needs_slot,
+                   sum(octet_length(payload::text)) OVER (ROWS UNBOUNDED PRECEDING) AS total_bytes
+            FROM candidate WHERE number > %(free_slots)s
+        ) AS prefetched
+        WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
+    )
+    -- 3. Lease the jobs before that one. The new generation is the fencing token.
+    UPDATE django_pgqueue_job AS j
+    SET state = 'running',
+        generation = j.generation + 1,
+        lease_until = clock_timestamp() + %(lease)s::interval,
+        {RECORD_CLAIM},
+        attempts = CASE WHEN {_IS_RESERVED} THEN 0 ELSE {NEXT_ATTEMPT} END
+    WHERE j.id = ANY (ARRAY(
+        SELECT id FROM candidate
+        WHERE COALESCE(number < (SELECT number FROM cutoff), true)
+          AND (needs_isolation IS NOT TRUE
+               OR id = ANY (ARRAY(SELECT id FROM candidate WHERE needs_isolation LIMIT %(max_isolated)s::int)))
+    ))
+    RETURNING {LEASE_COLUMNS},
+        -- The seconds since the job was due, or NULL if it may already have run since then.
+        CASE WHEN j.generation = 1 OR j.run_after > j.started_at
+             THEN date_part('epoch', statement_timestamp() - GREATEST(j.run_after, j.enqueued_at)) END
+""")
+# CLAIM with each variant of the locking query. Compiling that query takes longer than running it.
+_statements: dict[tuple[str, ...], str] = {}
+
 
 def claim(
     *,
@@ -109,73 +170,14 @@ def claim(
         return []
     params = {"worker": worker, "lease": lease, **_build_params(queues, selection, size)}
     conditions = _get_conditions(selection, size)
-    cache_key = (using, *(condition.sql for condition in conditions))
+    variant = (using, *conditions)
 
     with transaction.atomic(using=using, savepoint=False):
-        # Every claim runs this locking query, but it is compiled only once.
-        if cache_key not in _candidates_sql:
-            jobs = Job.objects.using(using).claimable().filter(*conditions)
-            _candidates_sql[cache_key] = _compile_candidates(jobs.select_for_update(skip_locked=True))
-        sql = f"""
-            WITH candidate AS MATERIALIZED ({_candidates_sql[cache_key]}), cutoff AS ({_PREFETCH_CUTOFF})
-            UPDATE django_pgqueue_job AS j
-            SET state = 'running', generation = j.generation + 1,
-                lease_until = clock_timestamp() + %(lease)s::interval, {RECORD_CLAIM}, {_RESERVE_OR_COUNT_ATTEMPT}
-            WHERE {_IS_CANDIDATE_BEFORE_CUTOFF}
-            RETURNING {LEASE_COLUMNS}, {SECONDS_WAITED}
-        """
-        return sort_by_priority(fetch_leases(sql, params, worker, lease, using))
-
-
-# The results of _compile_candidates(). Compiling the query takes longer than running it.
-_candidates_sql: dict[tuple[str, ...], str] = {}
-
-# The first candidate without a free slot that needs one, or whose payload exceeds the budget. The LIMIT keeps
-# PostgreSQL from reading the payloads of the remaining candidates, which may be large.
-_PREFETCH_CUTOFF = """
-    SELECT number
-    FROM (
-        SELECT number, needs_slot,
-               sum(octet_length(payload::text)) OVER (ROWS UNBOUNDED PRECEDING) AS total_bytes
-        FROM candidate WHERE number > %(free_slots)s
-    ) AS prefetched
-    WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
-"""
-# This also applies `max_isolated`. ARRAY() makes the UPDATE use the primary key.
-_IS_CANDIDATE_BEFORE_CUTOFF = """j.id = ANY (ARRAY(
-    SELECT id FROM candidate WHERE COALESCE(number < (SELECT number FROM cutoff), true)
-      AND (needs_isolation IS NOT TRUE OR id = ANY (ARRAY(
-          SELECT id FROM candidate WHERE needs_isolation LIMIT %(max_isolated)s::int)))
-))"""
-
-# Timestamps in epoch microseconds, clamped to Python's datetime range. Otherwise a single row with an
-# infinite timestamp, written by raw SQL, would break every claim.
-_TIMESTAMP_COLUMNS = ", ".join(
-    f"(date_part('epoch', GREATEST(LEAST({column}, '9999-12-30 00:00Z'), '0001-01-02 00:00Z'::timestamptz))"
-    " * 1000000)::bigint"
-    for column in ("j.enqueued_at", "j.started_at")
-)
-# The fields of Lease, in order. worker_ids is returned only if the job was claimed before. A reserved job's lease is
-# for attempt 1, although its row has none yet.
-LEASE_COLUMNS = f"""j.id, j.generation, {CLAIM_TIME}, GREATEST(j.attempts, 1), j.max_attempts, j.task, j.queue,
-    j.priority, j.backend,
-              j.payload::text, CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END, {_TIMESTAMP_COLUMNS},
-              j.limit_key, j.has_rate_limit, j.headers::text,
-              date_part('epoch', j.expires_at - statement_timestamp()), j.has_dependents, j.needs_isolation,
-              j.attempts = 0"""
-# The seconds between the job's due time and this claim. NULL if the job may already have run since
-# `run_after`.
-SECONDS_WAITED = """CASE WHEN j.generation = 1 OR j.run_after > j.started_at
-                   THEN date_part('epoch', statement_timestamp() - GREATEST(j.run_after, j.enqueued_at)) END"""
-# 2147483646 is one less than PostgreSQL's largest integer, so adding 1 cannot overflow and fail the whole batch.
-NEXT_ATTEMPT = "LEAST(j.attempts, 2147483646) + 1"
-_IS_RESERVED = "(%(reserves)s AND attempts = 0 AND (max_attempts = 1 OR expires_at IS NOT NULL))"
-_RESERVE_OR_COUNT_ATTEMPT = f"attempts = CASE WHEN {_IS_RESERVED} THEN 0 ELSE {NEXT_ATTEMPT} END"
-# The assignments that record a claim's worker and time. Only the last MAX_WORKER_IDS workers are kept: entry i
-# belongs to generation `generation - cardinality(worker_ids) + i`.
-RECORD_CLAIM = f"""
-        worker_ids = (j.worker_ids || %(worker)s::text)[GREATEST(cardinality(j.worker_ids) - {MAX_WORKER_IDS - 2}, 1):],
-        started_at = COALESCE(j.started_at, statement_timestamp()), last_attempted_at = statement_timestamp()"""
+        if variant not in _statements:
+            jobs = Job.objects.using(using).claimable()
+            locking_query = _compile_query(jobs.select_for_update(skip_locked=True), conditions)
+            _statements[variant] = CLAIM.format(locking_query=locking_query)
+        return sort_by_priority(fetch_leases(_statements[variant], params, worker, lease, using))
 
 
 def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSize) -> dict[str, Any]:
@@ -195,69 +197,33 @@ def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSiz
     }
 
 
-# Conditions on the claim's candidates. They refer to the "wanted" row and the parameters of the outer statement.
-_IN_QUEUE_AFTER_CURSOR = RawSQL(
-    "django_pgqueue_job.queue = wanted.queue"
-    " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)",
-    (),
-    output_field=BooleanField(),
-)
-# COALESCE hides this condition from the planner, which would otherwise expect no rows and sort the whole
-# queue. The `%%` here and in _IN_ONLY_IDS is doubled because the SQL is formatted twice: _queryset_to_inline_sql()
-# reduces `%%(name)s` to `%(name)s`, which psycopg fills in when the claim runs.
-_NOT_SKIPPED = RawSQL(
-    "COALESCE(django_pgqueue_job.task <> ALL (%%(skip_tasks)s::text[]), true)",
-    (),
-    output_field=BooleanField(),
-)
-_IN_ONLY_IDS = RawSQL(
-    "django_pgqueue_job.id = ANY (%%(only_ids)s::bigint[])", (), output_field=BooleanField()
-)
-_NEEDS_NO_ISOLATION = RawSQL(
-    "COALESCE(NOT django_pgqueue_job.needs_isolation, true)", (), output_field=BooleanField()
-)
-
-
-def _get_conditions(selection: JobSelection, size: ClaimSize) -> list[RawSQL]:
-    conditions = [_IN_QUEUE_AFTER_CURSOR]
+def _get_conditions(selection: JobSelection, size: ClaimSize) -> list[str]:
+    """Return further conditions for the locking query. They refer to CLAIM's parameters and its `wanted` row."""
+    conditions = [
+        "django_pgqueue_job.queue = wanted.queue"
+        " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)"
+    ]
+    # COALESCE hides a condition from the planner, which would otherwise expect no rows and sort the whole queue.
     if selection.skip_tasks:
-        conditions.append(_NOT_SKIPPED)
+        conditions.append("COALESCE(django_pgqueue_job.task <> ALL (%(skip_tasks)s::text[]), true)")
     if size.max_isolated == 0:
-        conditions.append(_NEEDS_NO_ISOLATION)
+        conditions.append("COALESCE(NOT django_pgqueue_job.needs_isolation, true)")
     if selection.only_ids is not None:
-        conditions.append(_IN_ONLY_IDS)
+        conditions.append("django_pgqueue_job.id = ANY (%(only_ids)s::bigint[])")
     return conditions
 
 
-def _compile_candidates(jobs: QuerySet[Job]) -> str:
-    """Return SQL that runs the locking query `jobs` for each queue in turn, and numbers the rows up to the limit.
-
-    LATERAL scans the index pgqueue_job_ready once per queue. The caller must use the result as a MATERIALIZED query.
-    Otherwise, a plan based on stale statistics can repeat the scan and exceed the limit.
-    """
-    rows = jobs.values(
-        "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
-    )
-    return f"""
-        SELECT id, payload, has_rate_limit OR needs_isolation
-                   OR ((attempts >= max_attempts - 1 OR expires_at IS NOT NULL) AND NOT {_IS_RESERVED}) AS needs_slot,
-               needs_isolation, row_number() OVER () AS number
-        FROM (
-            SELECT job.*
-            FROM unnest(%(queues)s::text[], %(after_priorities)s::smallint[], %(after_ids)s::bigint[])
-                AS wanted (queue, negated_priority, id)
-            CROSS JOIN LATERAL ({_queryset_to_inline_sql(rows)} LIMIT %(limit)s) AS job
-            LIMIT %(limit)s
-        ) AS locked
-    """
-
-
-def _queryset_to_inline_sql(queryset: QuerySet[Job, Any]) -> str:
-    """Return the SQL of a queryset with its parameter values written inline.
+def _compile_query(jobs: QuerySet[Job], conditions: Sequence[str]) -> str:
+    """Return the query's SQL, with the queryset's values written inline and the conditions' placeholders intact.
 
     PostgreSQL needs the literal values to choose a partial index for a prepared statement.
     """
-    sql, params = queryset.query.get_compiler(using=queryset.db).as_sql()
+    for condition in conditions:
+        jobs = jobs.filter(RawSQL(condition.replace("%", "%%"), (), output_field=BooleanField()))
+    rows = jobs.values(
+        "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
+    )
+    sql, params = rows.query.get_compiler(using=rows.db).as_sql()
     return str(sql % tuple(Literal(value).as_string() for value in params))
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from django.utils import timezone
 
 from ..constants import EXTERNAL_ATTEMPT_HEADER, FencingMode, parse_row_id
+from ..db.sql import CLAIM_TIME
 from ..serialization import decode_headers, decode_payload
 
 # (job ID, generation, claim time in epoch microseconds), which every fenced write checks. The time is needed
@@ -53,7 +54,7 @@ class Lease(NamedTuple):
         fencing: The fencing mode. See `is_strict`.
     """
 
-    # The claim statement returns all but the last three fields, in this order. Times are integers because naive
+    # A claim returns LEASE_COLUMNS and `waited`, and Python adds the rest. Times are integers because naive
     # datetimes are ambiguous when daylight saving time ends, and most jobs never need the conversion.
     job_id: int
     generation: int
@@ -152,6 +153,26 @@ class Lease(NamedTuple):
         """
         return decode_payload(self.payload)
 
+
+# A timestamp in epoch microseconds, clamped to Python's datetime range. Otherwise a single row with an infinite
+# timestamp, written by raw SQL, would break every claim.
+_MICROSECONDS = """(date_part('epoch', GREATEST(LEAST({}, '9999-12-30 00:00Z'), '0001-01-02 00:00Z'::timestamptz))
+    * 1000000)::bigint"""
+# The fields of Lease that are not simply the job's column of the same name.
+_FIELD_SQL = {
+    "job_id": "j.id",
+    "claimed": CLAIM_TIME,
+    "attempt": "GREATEST(j.attempts, 1)",  # A reserved job's row has no attempt yet.
+    "payload": "j.payload::text",
+    "workers": "CASE WHEN cardinality(j.worker_ids) > 1 THEN j.worker_ids END",
+    "enqueued": _MICROSECONDS.format("j.enqueued_at"),
+    "started": _MICROSECONDS.format("j.started_at"),
+    "headers": "j.headers::text",
+    "expires_in": "date_part('epoch', j.expires_at - statement_timestamp())",
+    "is_reserved": "j.attempts = 0",
+}
+_ROW_FIELDS = Lease._fields[: Lease._fields.index("waited")]
+LEASE_COLUMNS = ", ".join(_FIELD_SQL.get(name, f"j.{name}") for name in _ROW_FIELDS)
 
 _PRIORITY = itemgetter(Lease._fields.index("priority"))
 

@@ -18,8 +18,9 @@ from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import is_lock_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
-from .claim import LEASE_COLUMNS, NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
+from .claim import NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
 from .lease import (
+    LEASE_COLUMNS,
     Lease,
     LeaseKey,
     build_lease_exclusion_params,
