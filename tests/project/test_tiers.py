@@ -29,3 +29,9 @@ def test_only_the_default_tier_says_that_it_omits_fast_tests() -> None:
     path = "tests/test_stored_text.py"
     assert "`pytest tests` runs them all" in run_collection("-o", f"testpaths={path}")
     assert "`pytest tests` runs them all" not in run_collection(path)
+
+
+@pytest.mark.slow
+def test_marker_selects_the_same_tests_with_and_without_a_path() -> None:
+    path = "tests/test_stored_text.py"
+    assert collect("-o", f"testpaths={path}", "-m", "not slow") == collect(path, "-m", "not slow") != set()
