@@ -40,3 +40,8 @@ def enqueue_workflow(case: str) -> None:
     with transaction.atomic():
         chain(collect_results.s(case, "a"), collect_results.s(case, "b")).enqueue()
         record(case, "parent")
+
+
+@task(takes_context=True, max_attempts=1)
+async def read_results(context: JobContext, *, awaits: bool) -> list[Any]:
+    return await context.aresults() if awaits else context.results

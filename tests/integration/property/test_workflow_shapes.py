@@ -76,7 +76,8 @@ def test_connected_jobs_show_the_same_stages_in_dependency_order(workflow: Workf
         connected |= dict.fromkeys(merged, merged)
     stages = {pk: workflows.get_workflow_progress(pk, using="default").stages for pk in connected}
     positions = {pk: [stage.is_current for stage in stages[pk]].index(True) for pk in connected}
-    assert all(positions[earlier] < positions[later] for earlier, later in dependencies)
     for pk, others in connected.items():
+        before = [positions[earlier] for earlier, later in dependencies if later == pk]
+        assert positions[pk] == max(before, default=-1) + 1
         totals = dict(enumerate(stage.total for stage in stages[pk]))
         assert totals == Counter(positions[other] for other in others)
