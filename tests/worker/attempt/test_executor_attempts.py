@@ -293,9 +293,7 @@ def mixed(context: JobContext, key: int, fate: str) -> int:
 
 @pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
-def test_attempt_count_matches_number_of_times_each_job_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    # On a busy machine, a prefetched job could be released, which adds a claim without a start.
-    monkeypatch.setattr("django_pgqueue.worker.loop.planning.MAX_PREFETCH_WAIT_SECONDS", 60.0)
+def test_attempt_count_matches_number_of_times_each_job_started() -> None:
     fates = ["succeeds", "retries", "fails", "exits", "permanent", "unstorable"]
     for key in range(300):
         mixed.using(max_attempts=1 + key % 4).enqueue(key, fates[key % len(fates)])
