@@ -81,6 +81,7 @@ start_postgresql_15() {
 }
 
 # Install tox and the programs that the tests need, and start the oldest supported PostgreSQL.
+# The arguments are options for pip's installation of tox.
 set_up_machine() {
     print_heading 'System packages'
     install_debian_packages
@@ -91,7 +92,7 @@ set_up_machine() {
     PATH="$TEMP_DIR/postgresql-18/bin:$PATH"
     start_postgresql_15
     python3 -m venv "$TEMP_DIR/tox-runner"
-    "$TEMP_DIR/tox-runner/bin/pip" install -q 'tox>=4.30,<5'
+    "$TEMP_DIR/tox-runner/bin/pip" install -q "$@" 'tox>=4.30,<5'
 }
 
 # Run tox, with environments that last until the script exits.

@@ -48,6 +48,7 @@ def migration_names() -> list[str]:
     return sorted(path.stem for path in folder.glob("[0-9]*.py"))
 
 
+@pytest.mark.slow  # No warning may fail the default tier.
 def test_every_migration_imports_without_a_warning() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")

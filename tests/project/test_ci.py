@@ -1,6 +1,8 @@
-"""The workflow on GitHub has a job for every stage that the scripts in `.ci/` run."""
+"""Tests for the stages of continuous integration, and the workflows that run them on GitHub."""
 
 import re
+import subprocess
+import sys
 from configparser import ConfigParser
 from pathlib import Path
 
@@ -27,3 +29,13 @@ def test_every_stage_before_a_merge_has_a_job() -> None:
 def test_every_nightly_part_has_a_job() -> None:
     (parts,) = re.findall(r"ALL_PARTS=\((.*)\)", (ROOT / ".ci/nightly").read_text())
     assert get_matrix("nightly") == {"part": parts.split()}
+
+
+@pytest.mark.slow
+def test_only_the_stages_before_a_merge_use_locked_versions(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tox", "config", "--workdir", tmp_path, "--colored=no", "-e", "ALL"]
+    stages = ConfigParser()
+    stages.read_string(subprocess.check_output([*command, "-k", "constraints"], cwd=ROOT, text=True))
+    locked = {name.removeprefix("testenv:") for name, stage in stages.items() if stage.get("constraints")}
+    assert locked == set(get_matrix("ci")["stage"]) - {"readme", "demo"}
+    assert "://" not in (ROOT / ".ci/constraints.txt").read_text()

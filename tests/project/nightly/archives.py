@@ -86,7 +86,7 @@ def run_tests_from_sdist(source: Path, folder: Path) -> None:
     (unpacked,) = folder.iterdir()
     bin_dir = create_venv(unpacked / ".venv", "--editable", f"{unpacked}[test]")
     subprocess.run(
-        [bin_dir / "python", "-m", "pytest", "-q", "-n0", *TESTS],
+        [bin_dir / "python", "-m", "pytest", "-q", "-n0", "-W", "error", *TESTS],
         cwd=unpacked,
         env=get_isolated_environ(),
         check=True,

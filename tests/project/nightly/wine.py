@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 1200
 # pip evaluates environment markers for this machine, so it would omit colorama and tzdata.
 REQUIREMENTS = "aiosmtpd colorama pytest-django pytest-timeout tzdata"
 MIGRATE = "-m django migrate -v0 --settings tests.windows.settings"
-PYTEST = "-m pytest tests/windows/cases.py --ds tests.windows.settings --noconftest -o addopts= -v"
+PYTEST = "-m pytest -W error tests/windows/cases.py --ds tests.windows.settings --noconftest -o addopts= -v"
 WINE_ENVIRONMENT = {
     "WINEDEBUG": "-all",
     # Disable the installers of Mono and Gecko, the crash dialog, and WMI, whose use by Python crashes Wine 8.
