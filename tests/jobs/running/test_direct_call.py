@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import transaction
 from django.template import Context, Template
 
@@ -111,3 +112,18 @@ def test_direct_call_context_needs_no_database():
 def test_directly_called_task_uses_the_context_passed_to_it():
     context = mock.Mock(spec=JobContext)
     assert get_context.call(context) is get_context.call(context=context) is context
+
+
+@task(takes_context=True)
+async def call_with_context(context, function):
+    return await function(context)
+
+
+def test_direct_call_of_async_task_must_await_results_and_side_effects():
+    call = async_to_sync(call_with_context.acall)
+    assert call(lambda context: context.aresults()) == []
+    assert call(lambda context: context.aonce("name", lambda: 1)) == 1
+    with pytest.raises(SynchronousOnlyOperation, match="await context.aresults"):
+        call(lambda context: context.results)
+    with pytest.raises(SynchronousOnlyOperation, match="await context.aonce"):
+        call(lambda context: context.once("name", lambda: 1))
