@@ -119,7 +119,8 @@ CLAIM = compact_sql(f"""
         ) AS prefetched
         WHERE needs_slot OR total_bytes > %(prefetch_bytes)s LIMIT 1
     )
-    -- 3. Lease the jobs before that one. The new generation is the fencing token.
+    -- 3. Lease the jobs before that one. The new generation is the fencing token. ARRAY() makes the UPDATE use
+    --    the primary key.
     UPDATE django_pgqueue_job AS j
     SET state = 'running',
         generation = j.generation + 1,

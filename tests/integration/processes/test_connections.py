@@ -385,7 +385,9 @@ def test_worker_commits_when_autocommit_setting_is_off(
     ]
     jobs.append(harness.enqueue("tests.worker.tasks.fail", max_attempts=1))
     for _ in range(2):
-        worker = harness.worker("--batch", "--pool", pool, settings=settings, wait=False)
+        worker = harness.worker(
+            "--batch", "--pool", pool, settings=settings, faults="keep-prefetched", wait=False
+        )
         assert worker.wait() == 0
     assert [harness.brief(job) for job in jobs] == [("done", 1, 1)] * 4 + [("failed", 1, 1)]
     assert harness.count("plain_rows") == 4

@@ -112,7 +112,10 @@ def count_running_jobs(harness: ProcessHarness, worker: Worker) -> int:
 def test_every_job_completes_once_despite_repeated_worker_kills(harness: ProcessHarness) -> None:
     batch_size, batches, total = 2500, 4, 0
     flags = ("--concurrency", "20", "--lease", "3")
-    victim, survivor = (harness.worker(*flags, name=name, wait=False) for name in ("victim", "survivor"))
+    victim, survivor = (
+        harness.worker(*flags, name=name, faults="keep-prefetched", wait=False)
+        for name in ("victim", "survivor")
+    )
     lost = 0
     for kill in range(batches):
         harness.wait_until_registered(victim, survivor)
@@ -128,7 +131,7 @@ def test_every_job_completes_once_despite_repeated_worker_kills(harness: Process
             lambda worker=victim: not harness.sessions(worker), "the killed worker's connections are closed"
         )
         lost += count_running_jobs(harness, victim)
-        victim = harness.worker(*flags, name="victim", wait=False)
+        victim = harness.worker(*flags, name="victim", faults="keep-prefetched", wait=False)
     harness.wait_all_done(total)
 
     assert harness.states() == {"done": total}

@@ -33,7 +33,7 @@ def test_worker_resumes_after_database_outage(
     isolated_harness: ProcessHarness, server: Server, immediately: bool, outage_seconds: float
 ) -> None:
     """One job runs throughout the outage, one finishes during it, and others are waiting."""
-    worker = isolated_harness.worker("--concurrency", "2", "--lease", "60")
+    worker = isolated_harness.worker("--concurrency", "2", "--lease", "60", faults="keep-prefetched")
     long_job, short_job = (
         isolated_harness.enqueue("hold", "through"),
         isolated_harness.enqueue("hold", "amid"),

@@ -63,7 +63,7 @@ def run_worker(project: Project, pool: str, logging: str) -> tuple[list[str], li
             getattr(tasks, name).enqueue()
         """
     )
-    output = project.manage("runworker", "--batch", f"--pool={pool}", "--concurrency=1")
+    output = project.manage("runworker", "--batch", f"--pool={pool}", "--concurrency=1", "--prefetch=0")
     logs = project.sql("SELECT log FROM django_pgqueue_failure ORDER BY job_id")
     return (
         [re.sub(r"^[-\d]+ [:,\d]+ ", "", line) for line in output.splitlines()],
