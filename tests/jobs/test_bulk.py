@@ -72,6 +72,7 @@ def test_enqueue_many_returns_sequence_of_task_results():
     results = add.enqueue_many(range(5))
     assert [result.args for result in results] == [[0], [1], [2], [3], [4]]
     assert [result.args for result in results[1:3]] == [[1], [2]]
+    assert [result.args for result in reversed(results)] == [[4], [3], [2], [1], [0]]
     assert {result.status for result in results} == {TaskResultStatus.READY}
     with pytest.raises(IndexError):
         results[5]

@@ -14,7 +14,7 @@ from django.db import IntegrityError, connection
 from django_pgqueue import chain, operations, task
 from django_pgqueue.compat import task_backends
 from django_pgqueue.db.sql import fetch_all
-from django_pgqueue.jobs.callbacks import DUE_CALLBACK
+from django_pgqueue.jobs.callbacks import DUE_CALLBACK, skip_callbacks_on_cancellation
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import cancel_expired_jobs, finalize_exhausted_jobs
@@ -160,3 +160,10 @@ def test_in_memory_cancellation_runs_the_callback(expires: bool) -> None:
         job_id = queue.insert(request, options=backend.conf, using="default").job_id
         JOBS.get(job_id).cancel()
     assert reported == [str(job_id)]
+
+
+def test_callback_can_be_skipped_for_some_of_the_cancelled_jobs() -> None:
+    skipped, kept = enqueue_step(), enqueue_step()
+    skip_callbacks_on_cancellation(Job.objects.filter(pk=skipped))
+    assert operations.cancel([skipped, kept]).changed == 2
+    assert get_callbacks() == [(kept, "reports")]

@@ -169,3 +169,17 @@ def test_replaceable_job_cannot_be_declared_unique_until_it_finishes() -> None:
     ):
         with pytest.raises(InvalidTask, match="cannot be combined with unique_until='end'"):
             declare()
+
+
+@each_enqueue_method
+def test_enqueueing_raises_if_the_keys_holder_is_never_found(
+    enqueue: Enqueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invoice.enqueue(1)
+    for module in ("enqueue", "bulk"):
+        monkeypatch.setattr(
+            f"django_pgqueue.jobs.{module}.find_or_replace_duplicates", lambda *args, **kwargs: {}
+        )
+    with pytest.raises(RuntimeError, match=r"Could not enqueue .*invoice after \d+ tries"):
+        enqueue(invoice)
+    assert Job.objects.count() == 1

@@ -302,3 +302,15 @@ def test_task_finished_is_sent_when_lease_of_last_attempt_expires():
     finally:
         task_finished.disconnect(record_signal)
     assert received == [(PgQueueBackend, str(job.pk), "FAILED", 1)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_error_while_preparing_a_signal_is_logged_and_the_worker_continues(
+    received_signals, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr("django_pgqueue.jobs.reporting._build_task_result", lambda result: 1 / 0)
+    double.enqueue_many([1, 2])
+    run_worker()
+    assert Job.objects.filter(state=State.DONE).count() == 2
+    errors = [record.exc_info[0] for record in caplog.records if "could not send the" in record.getMessage()]
+    assert errors == [ZeroDivisionError] * 2
