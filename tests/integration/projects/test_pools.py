@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+import sys
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -343,6 +344,7 @@ def replace_in_file(site: Project, path: str, old: str, new: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="django-configurations 2.5 needs load_module()")
 def test_children_start_under_django_configurations(site: Project) -> None:
     site.append(
         "mysite/settings.py",
