@@ -122,6 +122,8 @@ async def valid_usage(context: JobContext) -> None:
     assert_type(step(fetch, "https://example.org"), Step)
     assert_type(chain(add.s(1), group(add.s(2), send.s(42)), clear.s(), run_anyway=True), Workflow)
     assert_type(group(add.s(number) for number in range(10)).then(report.s("2030-01-01")), Workflow)
+    assert_type(group(chain(add.s(number), clear.s()) for number in range(10)), Workflow)
+    assert_type(group([add.s(1), add.s(2).then(clear.s())]), Workflow)
     assert_type(add.s(1).then(clear.s(), group([add.s(2)]), run_anyway=False), Workflow)
     print(chain(add.s(1)).enqueue().last.return_value)  # noqa: T201
     print([result.id async for result in await chain(add.s(1)).aenqueue()])  # noqa: T201
@@ -165,5 +167,5 @@ async def invalid_usage(context: JobContext) -> None:
     clear.using(schedule=Every(HOUR))
     add.s("1")
     chain(5)
-    group(group(add.s(1)))
+    group([5])
     chain(add.s(1)).then(add.s(2), run_anyway="go")
