@@ -32,10 +32,10 @@ def test_every_nightly_part_has_a_job() -> None:
 
 
 @pytest.mark.slow
-def test_only_the_stages_before_a_merge_use_locked_versions(tmp_path: Path) -> None:
+def test_only_the_stages_before_a_merge_and_the_build_use_locked_versions(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tox", "config", "--workdir", tmp_path, "--colored=no", "-e", "ALL"]
     stages = ConfigParser()
     stages.read_string(subprocess.check_output([*command, "-k", "constraints"], cwd=ROOT, text=True))
     locked = {name.removeprefix("testenv:") for name, stage in stages.items() if stage.get("constraints")}
-    assert locked == set(get_matrix("ci")["stage"]) - {"readme", "demo"}
+    assert locked == {*get_matrix("ci")["stage"], "build"} - {"readme", "demo"}
     assert "://" not in (ROOT / ".ci/constraints.txt").read_text()
