@@ -174,5 +174,5 @@ def test_conflicting_shared_limits_fail_system_check(monkeypatch: Any) -> None:
         f"{MODULE}.pay and {MODULE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
         in message.msg
     )
-    task(plain.func)
+    task(limit=BANK)(plain.func)
     assert check_queue_configuration() == []

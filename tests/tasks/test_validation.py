@@ -17,7 +17,7 @@ def charge(order_id): ...
 
 def test_max_attempts_of_none_is_refused_except_in_using():
     with pytest.raises(InvalidTask, match="does not mean unlimited"):
-        task(max_attempts=None)
+        task(max_attempts=None)(charge.func)
     assert charge.using(max_attempts=None).max_attempts == 3
 
 
