@@ -13,7 +13,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
-from django.db import connections, router
+from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from ..conf import Options, get_configured_database_alias, is_databases_option_set, iter_valid_backend_options
 
@@ -116,6 +116,11 @@ def iter_queue_databases() -> list[str]:
         return []
     aliases = (alias for options in iter_valid_backend_options() for alias in get_backend_databases(options))
     return list(dict.fromkeys(aliases))
+
+
+def may_be_replica(alias: str) -> bool:
+    """Return whether a database may be read-only on purpose, unlike the default one and the queue's."""
+    return alias != DEFAULT_DB_ALIAS and alias not in iter_queue_databases()
 
 
 def format_command(command: str, using: str) -> str:

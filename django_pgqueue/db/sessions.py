@@ -28,7 +28,9 @@ from .driver import (
     enable_stale_statement_retry,
     has_running_query,
     install_pool_health_check,
+    is_reported_read_only,
 )
+from .routing import may_be_replica
 from .session_state import reset_pooled_session, watch_session
 from .sql import OWN_STATEMENT
 
@@ -404,6 +406,8 @@ class _DatabaseOptionsOverride:
             reset_pooled_session(raw)
             if (project_reset := options.get("reset")) is not None:
                 project_reset(raw)
+            if is_reported_read_only(raw) and not may_be_replica(alias):
+                raw.close()  # The pool would keep a connection to a replaced server for up to an hour.
 
         self.slot_pools[alias] = {**options, "reset": reset}
         wrapper = connections.create_connection(alias).copy()

@@ -275,3 +275,25 @@ def test_reconnecting_to_read_only_server_is_not_a_recovery(service: ServiceThre
     assert str(service.run_with_connection(get_backend_pid)) == "the server is read-only"
     del connections["default"].settings_dict["OPTIONS"]["options"]
     assert service.run_with_connection(get_backend_pid) is None
+
+
+def test_open_connection_is_replaced_when_server_becomes_read_only(service: ServiceThread) -> None:
+    assert service.run_with_connection(get_backend_pid) is None
+    connections["default"].connection.execute("SET default_transaction_read_only = on")
+    assert str(service.run_with_connection(get_backend_pid)) == "the server is read-only"
+    assert service.run_with_connection(get_backend_pid) is None
+
+
+def test_open_connection_to_writable_server_is_checked_without_a_query(service: ServiceThread) -> None:
+    assert service.run_with_connection(get_backend_pid) is None
+    with connections["default"].execute_wrapper(lambda execute, sql, *args: pytest.fail(sql)):
+        assert service.run_with_connection(lambda: None) is None
+
+
+def test_outdated_report_of_a_read_only_server_is_no_outage(
+    service: ServiceThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pooler can keep reporting the status of a server that has since been promoted."""
+    assert service.run_with_connection(get_backend_pid) is None
+    monkeypatch.setattr("django_pgqueue.worker.service.is_reported_read_only", lambda raw: True)
+    assert service.run_with_connection(get_backend_pid) is None
