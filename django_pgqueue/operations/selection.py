@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import Any, NamedTuple, TypeGuard
 
 from django.db import transaction
@@ -16,7 +16,9 @@ from django.db.models import Model, QuerySet
 
 from ..constants import FINISHED_STATES
 from ..db.routing import get_queue_database, iter_queue_databases
+from ..db.sql import fetch_all
 from ..models import Job
+from ..policies.workflows import AWAITS_PREREQUISITES
 from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
 
 FETCH_SIZE = 10_000
@@ -50,6 +52,25 @@ class JobSelection:
         numbers = iter(self._numbers)
         for job_id, generation, was_finished in zip(numbers, numbers, numbers, strict=True):
             yield SelectedJob(job_id, generation, bool(was_finished))
+
+
+# Uses primary keys, without locks. IS TRUE rules out a state's index. A step's rows all have the same allow_failure.
+WAITING_RUN_ANYWAY_STEPS = f"""
+    SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[]) AND ({AWAITS_PREREQUISITES}) IS TRUE
+        AND (SELECT allow_failure FROM django_pgqueue_prerequisite WHERE job_id = j.id ORDER BY position LIMIT 1)
+"""
+
+
+def order_for_removal(jobs: Iterable[SelectedJob], batch_size: int, using: str) -> Iterator[SelectedJob]:
+    """Order jobs so that cancelling or deleting one batch cannot unblock a job of a later batch.
+
+    Waiting `run_anyway` steps come first, newest first. The rest keep their order, because the oldest run soonest.
+    """
+    selection = jobs if isinstance(jobs, JobSelection) else list(jobs)
+    unread, steps = iter(selection), set[SelectedJob]()
+    while len(selection) > batch_size and (page := {job.id: job for job in islice(unread, FETCH_SIZE)}):
+        steps.update(page[pk] for (pk,) in fetch_all(WAITING_RUN_ANYWAY_STEPS, {"ids": list(page)}, using))
+    return chain(sorted(steps, reverse=True), (job for job in selection if job not in steps))
 
 
 def is_job_queryset(jobs: object) -> TypeGuard[QuerySet[Job, Any]]:

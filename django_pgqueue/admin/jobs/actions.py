@@ -13,7 +13,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
@@ -168,7 +167,8 @@ def perform_job_action(
     results: dict[int, OperationResult] = {}
     for batch in apply_operation_in_batches(
         operation or job_action.operation,
-        takewhile(lambda job: time.monotonic() < deadline, jobs),
+        jobs,
+        stop_at=deadline,
         by=request.user.get_username(),
         using=get_queue_database(),
         within=transitions.LOCK_WAIT if len(jobs) == 1 else LOCK_TIMEOUT,

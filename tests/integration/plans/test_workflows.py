@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
@@ -10,9 +10,11 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import chain, group, operations, task
+from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job
-from django_pgqueue.operations.transitions import RETRY
+from django_pgqueue.operations.selection import SelectedJob, order_for_removal
+from django_pgqueue.operations.transitions import AWAIT_RETRIED_PREREQUISITES, RETRY
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.policies.workflows import (
     UNBLOCK_DEPENDENTS,
@@ -71,6 +73,10 @@ def count_buffers(work: Callable[[], Any], *, prepared: bool = False) -> int:
     return plan.buffers
 
 
+def order_jobs(ids: Iterable[int]) -> None:
+    order_for_removal([SelectedJob(job_id, 0, was_finished=False) for job_id in ids], 1, "default")
+
+
 def scan_blocked_after(job_id: int) -> None:
     with connection.cursor() as cursor:
         cursor.execute(WAITING_DEPENDENTS, {"after": job_id, "limit": 500})
@@ -119,6 +125,17 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
             ),
             "scan of an empty page": (lambda: scan_blocked_after(SHARED_PREREQUISITE + GROUP), 6),
             "scan of 500 blocked jobs": (lambda: scan_blocked_after(0), 500 * 16),
+            "ordering a large group's last step for removal": (
+                lambda: order_jobs([FIRST + 2, AFTER_GROUP]),
+                20,
+            ),
+            "ordering 2,000 steps for removal": (lambda: order_jobs(range(FIRST, FIRST + 2000)), 2000 * 6),
+            "check of 1,000 retried steps": (
+                lambda: fetch_all(
+                    AWAIT_RETRIED_PREREQUISITES, {"ids": [*range(FIRST, FIRST + 1000)]}, "default"
+                ),
+                1000 * 6,
+            ),
         }
         measured = {name: count_buffers(work, prepared=prepared) for name, (work, _) in budgets.items()}
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}
