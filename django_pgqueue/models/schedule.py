@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.core.exceptions import ValidationError
 from django.db import models, router
 from django.db.models import Q, Value
 from django.utils.translation import gettext_lazy as _
@@ -19,6 +20,21 @@ from ..constants import (
 )
 from .fields import ReadableJSONField
 from .job import empty_payload
+
+
+def validate_rule(rule: str, time_zone: str = "") -> None:
+    """Raise `ValidationError` unless `rule` is a valid cron expression or interval, in a known time zone."""
+    from ..tasks.schedules import parse_schedule  # The models must load without the Tasks framework.
+
+    try:
+        parse_schedule(rule, time_zone)
+    except ValueError as error:
+        raise ValidationError(str(error), code="invalid") from None
+
+
+def validate_time_zone(name: str) -> None:
+    """Raise `ValidationError` unless `name` is a known time zone."""
+    validate_rule("every day", name)
 
 
 class ScheduleManager(models.Manager["Schedule"]):
@@ -61,11 +77,13 @@ class Schedule(models.Model):
     rule = models.CharField(
         _("rule"),
         max_length=MAX_RULE,
+        validators=[validate_rule],
         help_text=_("A cron expression such as “0 3 * * *”, or an interval such as “every 15 minutes”."),
     )
     time_zone = models.CharField(
         _("time zone"),
         max_length=MAX_TIME_ZONE,
+        validators=[validate_time_zone],
         blank=True,
         default="",
         db_default="",

@@ -303,3 +303,12 @@ def test_naive_datetime_raises() -> None:
 )
 def test_rule_has_readable_description(rule: str, description: str) -> None:
     assert parse_schedule(rule, "Europe/Berlin").description == description
+
+
+@pytest.mark.parametrize(
+    ("rule", "wraps"), [("0 3 * * SAT-SUN", True), ("0 22-2 * * *", True), ("0 25 * * MON-FRI", False)]
+)
+def test_error_in_a_range_says_that_it_cannot_wrap_around(rule: str, wraps: bool) -> None:
+    with pytest.raises(ValueError, match="must be") as error:
+        parse_schedule(rule)
+    assert ("A range cannot wrap around" in str(error.value)) == wraps
