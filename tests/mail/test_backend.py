@@ -24,7 +24,16 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import BINARY, HAS_MAILERS, LOCMEM, QUEUED, MailServer, build_mime_parts, send_directly
+from tests.mail.tools import (
+    BINARY,
+    HAS_MAILERS,
+    LOCMEM,
+    QUEUED,
+    SMTP,
+    MailServer,
+    build_mime_parts,
+    send_directly,
+)
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com"]
@@ -340,3 +349,24 @@ class TestMailers:
             EmailBackend().send_messages([EmailMessage(to=TO)])
         run_jobs(raise_errors=True)
         assert len(server.envelopes) == 2
+
+
+def get_deployment_warnings() -> list[checks.CheckMessage]:
+    return [
+        item for item in checks.run_checks(include_deployment_checks=True) if item.id == "django_pgqueue.W025"
+    ]
+
+
+@pytest.mark.parametrize("name", ["console", "dummy", "filebased", "locmem"])
+def test_deployment_check_warns_about_a_development_backend(configure: Any, name: str) -> None:
+    configure(f"django.core.mail.backends.{name}.EmailBackend")
+    (warning,) = get_deployment_warnings()
+    assert name in warning.msg and not warning.is_serious()
+    assert ("MAILERS['real']" if HAS_MAILERS else "EMAIL_DELIVERY_BACKEND") in warning.hint
+    assert warning not in checks.run_checks()
+
+
+@pytest.mark.parametrize("backend", [SMTP, "anymail.backends.mailgun.EmailBackend", "missing.Backend"])
+def test_deployment_check_is_silent_about_other_backends(configure: Any, backend: str) -> None:
+    configure(backend)
+    assert get_deployment_warnings() == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from django.apps import apps
@@ -178,6 +179,7 @@ def test_error_in_function_called_at_import_is_reported_with_traceback(
 
 @pytest.mark.parametrize(("app", "check_id"), [("django.contrib.auth", "W021"), ("testproject.shop", "E021")])
 def test_missing_package_is_a_warning_only_in_third_party_app(app, check_id, monkeypatch) -> None:
+    monkeypatch.setattr("django_pgqueue.checks.packages_distributions", lambda: pytest.fail("This is slow."))
     monkeypatch.setitem(registry._IMPORT_RESULTS, f"{app}.tasks", ModuleNotFoundError(name="celery"))
     assert [message.id for message in check_queue_configuration()] == [f"django_pgqueue.{check_id}"]
 
@@ -188,6 +190,31 @@ def test_missing_package_is_an_error_in_a_project_that_is_installed_as_a_wheel(m
         registry._IMPORT_RESULTS, "testproject.shop.tasks", ModuleNotFoundError(name="requests")
     )
     assert [message.id for message in check_queue_configuration()] == ["django_pgqueue.E021"]
+
+
+@pytest.mark.compat
+@pytest.mark.parametrize(
+    ("wheels", "check_id"),
+    [([["mysite", "testproject"]], "E021"), ([["mysite"], ["testproject"]], "W021"), ([], "W021")],
+    ids=["same wheel", "another wheel", "no metadata"],
+)
+def test_missing_package_is_an_error_only_in_an_app_of_the_projects_wheel(
+    wheels, check_id, monkeypatch, tmp_path
+) -> None:
+    site = tmp_path / "site-packages"
+    for packages in wheels:
+        metadata = site / f"{packages[0]}-1.dist-info"
+        metadata.mkdir(parents=True)
+        (metadata / "METADATA").write_text(f"Name: {packages[0]}")
+        (metadata / "top_level.txt").write_text("\n".join(packages))
+    monkeypatch.syspath_prepend(site)
+    monkeypatch.setattr("django_pgqueue.checks.get_settings_module_name", lambda: "mysite.settings")
+    monkeypatch.setitem(sys.modules, "mysite.settings", Mock(__file__=str(site / "mysite/settings.py")))
+    monkeypatch.setattr(apps.get_app_config("shop"), "path", str(site / "testproject/shop"))
+    monkeypatch.setitem(
+        registry._IMPORT_RESULTS, "testproject.shop.tasks", ModuleNotFoundError(name="stripe")
+    )
+    assert [message.id for message in check_queue_configuration()] == [f"django_pgqueue.{check_id}"]
 
 
 def test_system_check_reports_misspelled_task_module(settings) -> None:
