@@ -203,7 +203,8 @@ def _describe_retry_refusal(job: HistoryJob, using: str) -> JobHistoryMessage | 
             _("Retry is not available, because job {job} was deleted."), job=str(job_id)
         )
     reference = ModelObjectReference(model_name="job", key=str(job_id), state=state)
-    return _build_history_message(_("To run this job, first retry job {job}."), job=reference)
+    text = _("To run this job, first retry job {job} and any other earlier step that failed.")
+    return _build_history_message(text, job=reference)
 
 
 def _describe_job_state(records: JobHistoryRecords, using: str) -> Iterator[JobHistoryMessage]:
@@ -831,7 +832,8 @@ def describe_blocking_prerequisite(
             state, job_id = causes.get(failed[0].job_id, (failed[0].state, failed[0].job_id))
             if state:  # A deleted job cannot be retried.
                 reference = ModelObjectReference(model_name="job", key=str(job_id), state=state)
-                return _build_history_message(_("blocked: first retry job {job}"), job=reference)
+                text = _("blocked: first retry job {job} and any other earlier step that failed")
+                return _build_history_message(text, job=reference)
         if unfinished := [each for each in prerequisites.jobs if each.is_unfinished]:
             return _build_history_message(
                 _("blocked: waiting for job {job}"), job=unfinished[0].id_and_state_for_display
