@@ -92,8 +92,8 @@ def verify_unit(unit: str, folder: Path) -> tuple[int, list[str]]:
 
 
 @pytest.mark.skipif(
-    shutil.which("systemd-analyze") is None and "CI" not in os.environ,  # CI must have systemd.
-    reason="needs systemd",
+    shutil.which("systemd-analyze") is None and not ("CI" in os.environ and sys.platform == "linux"),
+    reason="needs systemd, which only CI on Linux must have",
 )
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert verify_unit(UNIT, tmp_path) == (0, [])
