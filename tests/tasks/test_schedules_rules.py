@@ -306,7 +306,14 @@ def test_rule_has_readable_description(rule: str, description: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "wraps"), [("0 3 * * SAT-SUN", True), ("0 22-2 * * *", True), ("0 25 * * MON-FRI", False)]
+    ("rule", "wraps"),
+    [
+        ("0 3 * * SAT-SUN", True),
+        ("0 22-2 * * *", True),
+        ("0 25 * * MON-FRI", False),
+        ("0 9-24 * * *", False),
+        ("0 3 * * Monday-Friday", False),
+    ],
 )
 def test_error_in_a_range_says_that_it_cannot_wrap_around(rule: str, wraps: bool) -> None:
     with pytest.raises(ValueError, match="must be") as error:
