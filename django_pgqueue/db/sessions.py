@@ -407,7 +407,7 @@ class _DatabaseOptionsOverride:
             if (project_reset := options.get("reset")) is not None:
                 project_reset(raw)
             if is_reported_read_only(raw) and not may_be_replica(alias):
-                raw.close()  # The pool would keep a connection to a replaced server for up to an hour.
+                raise psycopg.OperationalError("the server is read-only")  # The pool discards the connection.
 
         self.slot_pools[alias] = {**options, "reset": reset}
         wrapper = connections.create_connection(alias).copy()
