@@ -592,8 +592,8 @@ def build_history_entries(
 def _build_enqueue_entry(job: HistoryJob) -> HistoryEntry:
     delay = job.run_after - job.enqueued_at
     # Unblocking a job and retrying it both overwrite run_after.
-    is_overwritten = job.has_needs or (job.limit_key is not None and job.state == State.READY)
-    is_delayed = delay > timedelta(seconds=1) and not job.generation and not is_overwritten
+    may_be_overwritten = job.has_needs or (job.limit_key is not None and job.state == State.READY)
+    is_delayed = delay > timedelta(seconds=1) and not job.generation and not may_be_overwritten
     return HistoryEntry(
         at=job.enqueued_at,
         category="plain",

@@ -87,9 +87,10 @@ def test_idle_worker_is_not_ready_until_it_has_followed_the_host_name(cluster: C
     harness.enqueue_many("insert_row", 12, max_attempts=1)
     cluster.move_host_name()
 
-    harness.wait(lambda: probe(worker, "/readyz") == 200, "the worker has followed", seconds=10)
+    harness.wait(lambda: harness.count("plain_rows") > 1, "a job runs on the new server", seconds=10)
     harness.wait_all_done(13)
     assert harness.count("plain_rows") == 13
+    assert probe(worker, "/readyz") == 200
 
 
 @pytest.mark.parametrize(
