@@ -85,8 +85,9 @@ start_postgresql_15() {
 set_up_machine() {
     print_heading 'System packages'
     install_debian_packages
-    unpack_debian_packages prometheus
+    unpack_debian_packages prometheus pgbouncer libc-ares2 libevent-2.1-7
     promtool --version # Checks the alert rules.
+    pgbouncer --version
     install_from_conda_forge postgresql 18
     # The test project starts the first PostgreSQL that it finds on the PATH.
     PATH="$TEMP_DIR/postgresql-18/bin:$PATH"

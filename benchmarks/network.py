@@ -6,9 +6,6 @@ otherwise almost idle during a measurement.
 
 from __future__ import annotations
 
-import os
-import pwd
-import shutil
 import socket
 import tempfile
 import threading
@@ -19,9 +16,10 @@ from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingUnixStreamServer
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from testproject.lab.processes import Process
+from testproject.lab.pgbouncer import PgBouncer
+from testproject.lab.target import Target
 
-from .server import connect
+from .server import WORK, connect
 
 REMOTE_DELAY_SECONDS = 0.001
 CHUNK_BYTES = 256 * 1024
@@ -43,30 +41,8 @@ def delay_database(url: str, seconds: float) -> Iterator[str]:
 @contextmanager
 def pool_database(url: str) -> Iterator[str]:
     """Yield a URL for the same database, through PgBouncer in transaction mode."""
-    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin:/usr/local/sbin")
-    if program is None:
-        raise RuntimeError("This case needs pgbouncer. Install it and add it to PATH.")
-    with connect(url) as connection:
-        info = connection.info
-        host, port = info.host, info.port
-        server = f"host={host} port={port} user={info.user}"
-        server += f" password='{info.password}'" if info.password else ""
-    with tempfile.TemporaryDirectory() as name:
-        folder, user = Path(name), None
-        settings = folder / "pgbouncer.ini"
-        settings.write_text(
-            f"[databases]\n* = {server}\n"
-            f"[pgbouncer]\nunix_socket_dir = {folder}\nlisten_port = {port}\nauth_type = any\npool_mode = transaction\n"
-        )
-        if os.geteuid() == 0:  # PgBouncer cannot run as root, and must be able to open the server's socket.
-            owner = Path(host, f".s.PGSQL.{port}").stat().st_uid if host.startswith("/") else 0
-            user = pwd.getpwuid(owner).pw_name if owner else "nobody"
-            shutil.chown(folder, user)
-        with Process(
-            "PgBouncer", [program, settings], log=folder / "log", env=os.environ, user=user
-        ) as pooler:
-            pooler.wait_for((folder / f".s.PGSQL.{port}").exists, what="PgBouncer accepts connections")
-            yield _replace_socket(url, folder, port)
+    with PgBouncer(Target.from_url(url), mode="transaction", log=WORK / "pgbouncer.log") as pooler:
+        yield pooler.target.url
 
 
 def _replace_socket(url: str, folder: Path, port: int) -> str:

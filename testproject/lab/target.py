@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote, urlencode
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -29,6 +30,17 @@ class Target:
     """A database's resolved libpq connection parameters, which can be passed to subprocesses."""
 
     params: Mapping[str, str]
+
+    @classmethod
+    def from_url(cls, url: str) -> Target:
+        """Connect to a URL, and return the parameters that the connection actually uses."""
+        with psycopg.connect(url) as connection:
+            return _get_target(connection.info).with_params(user=connection.info.user)
+
+    @property
+    def url(self) -> str:
+        """The parameters as a URL."""
+        return f"postgres:///{quote(self.name)}?{urlencode(self.without('dbname').params, quote_via=quote)}"
 
     @property
     def name(self) -> str:
@@ -62,7 +74,10 @@ def get_configured_target(using: str) -> Target:
     """Connect to a database alias and return the parameters that the connection actually uses."""
     connection = connections[using]
     connection.ensure_connection()
-    info = connection.connection.info
+    return _get_target(connection.connection.info)
+
+
+def _get_target(info: psycopg.ConnectionInfo) -> Target:
     params = {key: value for key, value in info.get_parameters().items() if key not in _EXCLUDED_PARAMS}
     if info.password:
         params["password"] = info.password

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import pwd
-import socket
 import subprocess
-from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
-
-import psycopg
 
 from .. import invariants
 from ..context import LEASE_SECONDS, ScenarioContext
+from ..pgbouncer import PgBouncer
 from ..scenario import Scenarios
 from ..target import Target
 
@@ -71,7 +65,13 @@ def clocks(lab: ScenarioContext) -> None:
 
 @scenarios.add("pgbouncer", "A worker is killed behind PgBouncer in transaction mode: no job is lost")
 def pgbouncer(lab: ScenarioContext) -> None:
-    pooled = _start_pgbouncer(lab, lab.require_program("pgbouncer"))
+    lab.require_program("pgbouncer")
+    with PgBouncer(lab.target, mode="transaction", pool_size=4, log=lab.folder / "pgbouncer.log") as pooler:
+        lab.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
+        _kill_worker_behind_pooler(lab, pooler.target)
+
+
+def _kill_worker_behind_pooler(lab: ScenarioContext, pooled: Target) -> None:
     for task in ("plain", "fenced", "transactional"):
         lab.enqueue(task, 40, seconds=0.02)
     victim = lab.worker("A", via=pooled, concurrency=4, listen=False)
@@ -107,49 +107,3 @@ def _get_faketime_env(faketime: str, offset: str) -> dict[str, str]:
 def _owner(lab: ScenarioContext, job_id: int) -> str:
     worker = str(lab.observer.value("SELECT worker_ids[1] FROM django_pgqueue_job WHERE id = %s", job_id))
     return worker.rpartition("-")[0]
-
-
-def _start_pgbouncer(lab: ScenarioContext, program: str) -> Target:
-    """Start PgBouncer in front of the temporary database, and return its connection parameters."""
-    port = _free_port()
-    passed_on = ("host", "port", "user", "password")
-    server = " ".join(f"{key}='{value}'" for key, value in lab.target.params.items() if key in passed_on)
-    settings = lab.folder / "pgbouncer.ini"
-    settings.touch(mode=0o600)
-    settings.write_text(
-        f"[databases]\n* = {server}\n"
-        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
-        "pool_mode = transaction\ndefault_pool_size = 4\nserver_fast_close = 1\n"
-    )
-    user = None
-    if os.geteuid() == 0:  # PgBouncer cannot run as root.
-        user = _get_socket_owner(lab.target)
-        for path in (lab.place.folder, lab.folder):
-            path.chmod(0o711)
-        os.chown(settings, pwd.getpwnam(user).pw_uid, -1)
-    process = lab.process("pgbouncer", [program, str(settings)], env=dict(os.environ), user=user)
-    lab.record.event("pgbouncer started: pool_mode = transaction, 4 server connections")
-    changes = {"host": "127.0.0.1", "port": str(port), "sslmode": "disable"}
-    target = lab.target.without("hostaddr").with_params(**changes)
-    lab.until("pgbouncer accepts connections", lambda: _can_connect(target) or process.returncode is not None)
-    return target
-
-
-def _can_connect(target: Target) -> bool:
-    with suppress(psycopg.OperationalError):
-        target.connect().close()
-        return True
-    return False
-
-
-def _get_socket_owner(target: Target) -> str:
-    """Return a user other than root that may open the server's socket: its owner."""
-    host = target.params["host"]
-    if host.startswith("/") and (owner := Path(host, f".s.PGSQL.{target.params['port']}").stat().st_uid):
-        return pwd.getpwuid(owner).pw_name
-    return "nobody"
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
