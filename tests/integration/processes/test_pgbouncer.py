@@ -1,0 +1,88 @@
+"""Tests for `runworker --listen` behind a real PgBouncer."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from django_pgqueue import operations
+from django_pgqueue.db.notify import CHANNELS
+from testproject.lab.pgbouncer import PGBOUNCER, PgBouncer
+from testproject.lab.target import Target
+from tests.support.harness import ProcessHarness, Worker
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.skipif(PGBOUNCER is None, reason="needs pgbouncer"),
+]
+
+
+@pytest.fixture
+def pgbouncer(harness: ProcessHarness, mode: str) -> Iterator[PgBouncer]:
+    """Run PgBouncer in the test's `mode`. With transaction pooling, all clients share one session."""
+    size = 1 if mode == "transaction" else 20
+    log = harness.folder / "pgbouncer.log"
+    with PgBouncer(Target.from_url(harness.url), mode=mode, pool_size=size, log=log) as pooler:
+        yield pooler
+
+
+def start_worker(harness: ProcessHarness, pgbouncer: PgBouncer, *flags: str) -> Worker:
+    """Start a worker with persistent connections, whose heartbeat is too rare to notice a cancellation."""
+    return harness.worker(
+        *("--lease", "600", *flags),
+        env={"PGQUEUE_DATABASE_URL": pgbouncer.target.url},
+        settings={"database": {"CONN_MAX_AGE": None}, "tasks": {"LEASE": 600}},
+    )
+
+
+@pytest.mark.parametrize("mode", ["session"])
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_worker_listens_in_session_mode_before_and_after_a_restart(
+    harness: ProcessHarness, pgbouncer: PgBouncer, pool: str
+) -> None:
+    def run_and_cancel_job() -> None:
+        job = harness.enqueue("anap", 600)
+        harness.sql(f"NOTIFY {CHANNELS['ready']}")
+        harness.wait_note("started", job)
+        operations.cancel(job)
+        harness.wait_state(job, "cancelled")
+
+    worker = start_worker(harness, pgbouncer, "--listen", "--pool", pool, "--interval", "600")
+    run_and_cancel_job()
+    pgbouncer.restart()
+    run_and_cancel_job()
+    assert "Connection pooler detected" not in worker.output
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+
+@pytest.mark.parametrize("mode", ["session"])
+def test_worker_without_the_flag_polls_and_recommends_it(
+    harness: ProcessHarness, pgbouncer: PgBouncer
+) -> None:
+    worker = start_worker(harness, pgbouncer)
+    harness.wait_state(harness.enqueue("noop"), "done")
+    assert "session mode, pass --listen, and set CONN_MAX_AGE to None" in worker.output
+
+
+@pytest.mark.parametrize("mode", ["transaction"])
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_every_job_finishes_if_the_worker_listens_in_transaction_mode(
+    harness: ProcessHarness, pgbouncer: PgBouncer, pool: str
+) -> None:
+    with pgbouncer.target.connect() as other_client:
+        other_client.execute("LISTEN chat")
+    worker = start_worker(harness, pgbouncer, "--listen", "--pool", pool)
+    for task in ("noop", "ask", "complete_in_block"):
+        harness.enqueue_many(task, 20)
+    harness.enqueue_many("noop", 20, state="scheduled")
+    harness.enqueue_many("noop", 20, max_attempts=1)
+
+    def notify_and_check_jobs() -> bool:
+        harness.sql(f"NOTIFY chat; NOTIFY {CHANNELS['ready']}")
+        return harness.states() == {"done": 100}
+
+    harness.wait(notify_and_check_jobs, harness.logs)
+    assert harness.count("django_pgqueue_failure") == 0
+    worker.stop()
+    assert worker.wait() == 0, worker.output
