@@ -141,6 +141,18 @@ def test_workers_get_time_to_renew_leases_after_job_table_is_unlocked(harness: P
 
 
 @pytest.mark.django_db(transaction=True)
+def test_scan_of_a_worker_that_holds_jobs_does_not_wait_for_a_table_lock() -> None:
+    new_job()
+    registry = LeaseRegistry(threading.Event())
+    registry.add([make_claimed_job(claim_one("A"))])
+    with session() as other, connection.cursor() as cursor:
+        cursor.execute("SET statement_timeout = '10s'")  # Fail instead of hanging.
+        other.execute("LOCK TABLE django_pgqueue_job")
+        with pytest.raises(OperationalError, match="lock timeout"):
+            make_reclaimer(registry).scan_if_due()
+
+
+@pytest.mark.django_db(transaction=True)
 def test_grace_period_starts_only_after_the_jobs_row_is_unlocked(clock) -> None:
     """The owner cannot renew the lease while another transaction locks the row."""
     new_job()
@@ -310,7 +322,7 @@ def test_scan_takes_one_statement_while_no_lease_has_expired(clock) -> None:
     with CaptureQueriesContext(connection) as queries:
         reclaimer.scan_if_due()
         assert reclaimer.finalize_exhausted_jobs() == []
-    assert sum(query["sql"] not in ("BEGIN", "COMMIT") for query in queries) == 1
+    assert len(queries) == 1
     assert reclaimer.is_idle
 
 
