@@ -2,7 +2,7 @@
 
 That page describes the method and how to run them. Start reading at `__main__`, which lists the benchmarks.
 
-- `workloads`, `comparison`, `overhead`, `memory` and `rate_limits` produce the published tables.
+- `workloads`, `comparison`, `overhead`, `memory`, `idle` and `rate_limits` produce the published figures.
 - `bench`, `project`, `server` and `throughput` create databases, start workers and time them.
 - `network` delays the workers' requests, as if the servers were remote, or sends them through PgBouncer.
 - `libraries` lists the compared queues and their worker options.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
+from .idle import measure_idle_worker
 from .memory import measure_memory
 from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
@@ -25,6 +26,7 @@ BENCHMARKS = {
     "celery": measure_celery,
     "overhead": measure_overhead,
     "memory": measure_memory,
+    "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,
 }
 

@@ -45,6 +45,9 @@ class WorkloadSizes:
     rate_seconds: int = 5
     memory_rounds: int = 3
     jobs_per_child: int = 25
+    idle_rounds: int = 3
+    idle_warm_up_seconds: float = 10.0
+    idle_seconds: float = 60.0
 
 
 QUICK = WorkloadSizes(
@@ -58,6 +61,9 @@ QUICK = WorkloadSizes(
     rate_seconds=1,
     memory_rounds=1,
     jobs_per_child=3,
+    idle_rounds=1,
+    idle_warm_up_seconds=1,
+    idle_seconds=2,
 )
 
 

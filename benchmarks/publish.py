@@ -72,8 +72,8 @@ def render_rounds(results: Results) -> str:
     rounds = len(results.samples["orm/pgqueue/tuned"])
     spread = "range" if rounds < MIN_SAMPLES_FOR_QUARTILES else "quartiles"
     return (
-        f"The figures on this page come from one run. Unless stated otherwise, each is the median of {rounds} rounds, "
-        f"with the {spread} in parentheses. "
+        f"Unless stated otherwise, the figures on this page come from one run, and each is the median of {rounds} "
+        f"rounds, with the {spread} in parentheses. "
         f"A commit waited {format_range(results.samples['flush'])} ms for the disk."
     )
 
@@ -205,6 +205,16 @@ def render_memory(results: Results) -> str:
     return render_table(("Worker", *columns.values()), rows)
 
 
+def render_idle(results: Results) -> str:
+    if "idle/pss" not in results.samples:
+        return "An idle worker is measured only on Linux."
+    return (
+        f"Each second, a default worker without jobs runs {results.median('idle/statements'):.1f} SQL statements, "
+        f"and its threads wake up {results.median('idle/wake-ups'):.0f} times in total. "
+        f"In a minimal project, its processes have a total PSS of {results.median('idle/pss'):.0f} MB."
+    )
+
+
 def render_rate_limits(results: Results) -> str:
     rows = [
         (
@@ -232,6 +242,7 @@ SECTIONS = {
     "overhead": render_overhead,
     "readme": render_readme,
     "memory": render_memory,
+    "idle": render_idle,
     "rate-limits": render_rate_limits,
     "server": render_server,
 }

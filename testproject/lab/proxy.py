@@ -30,6 +30,7 @@ class Proxy:
         self.trap: Trap | None = None
         self._isolating_trap: Trap | None = None
         self.refusing = False
+        self.statement_count = 0  # The successful statements of all connections, including BEGIN and COMMIT.
         port = str(self._listener.getsockname()[1])
         plain = {"sslmode": "disable", "gssencmode": "disable"}  # The proxy must parse the traffic.
         self.target = target.without("hostaddr").with_params(host="127.0.0.1", port=port, **plain)
@@ -129,6 +130,11 @@ class Proxy:
         connection = socket.socket(socket.AF_UNIX)
         connection.connect(f"{self._host}/.s.PGSQL.{self._port}")
         return connection
+
+    def record_statements(self, count: int) -> None:
+        """Add to `statement_count`."""
+        with self._lock:
+            self.statement_count += count
 
     def forget(self, link: ProxyConnection) -> None:
         """Stop tracking a closed connection."""
@@ -251,7 +257,7 @@ class ProxyConnection:
         # Read the flag before waking the request thread, or an earlier reply could be mistaken for the COMMIT's.
         is_commit_reply = self._held
         with self._reply_received:
-            self._transaction.track_reply(chunk)
+            self._proxy.record_statements(self._transaction.track_reply(chunk))
             self._reply_received.notify_all()
         trap = self._proxy.trap
         if trap is not None and is_commit_reply and not trap.caught.is_set() and not self._hold(trap):
