@@ -300,7 +300,7 @@ def get_child_pids(pid: int) -> list[int]:
         with suppress(OSError):
             if b"spawn_main" in Path(f"/proc/{child}/cmdline").read_bytes():
                 pids.append(child)
-            else:  # Of the worker's other processes, only the template has children.
+            else:  # Of the worker's other processes, only the fork server has children.
                 pids += _get_subprocess_pids(child)
     return pids
 
