@@ -7,8 +7,8 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue.models import Job
-from tests.support.holding import build_job_context
-from tests.support.tools import claim_one, new_job
+from tests.support.jobs import claim_one, new_job
+from tests.support.leases import build_job_context
 from tests.worker.tasks import add
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]

@@ -15,7 +15,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import JobEndedByQueue
 from django_pgqueue.log import ConsoleLogLevels, enable_console_logging, jobs_logger, log_extra, logger
 from django_pgqueue.models import Job
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 pytestmark = pytest.mark.essential
 

@@ -33,7 +33,7 @@ from django_pgqueue.serialization import (
 )
 from django_pgqueue.tracebacks import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, format_exception_as_text
 from testproject import consumer
-from tests.support.tools import claim_one, new_job, row
+from tests.support.jobs import claim_one, new_job, row
 
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 NUL = chr(0)

@@ -15,7 +15,7 @@ from django_pgqueue.jobs.amend import replace_headers
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import match_indexed_header
 from django_pgqueue.serialization import MAX_HEADERS_BYTES, decode_headers
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 
 @task

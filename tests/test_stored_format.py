@@ -20,7 +20,7 @@ from django_pgqueue.serialization import encode_payload
 from django_pgqueue.tasks import schedules
 from django_pgqueue.tasks.overrides import JOB_OVERRIDES
 from django_pgqueue.testing import run_jobs
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db]
 

@@ -15,7 +15,7 @@ from django_pgqueue.models import Event, Failure
 from django_pgqueue.monitoring.history import AttemptStatus, format_timestamp
 from testproject import consumer
 from tests.support.history import get_history_summary, load_job_history
-from tests.support.tools import claim_one, expire, new_job, row
+from tests.support.jobs import claim_one, expire, new_job, row
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)

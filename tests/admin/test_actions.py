@@ -16,7 +16,7 @@ from django.test import Client
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Event, Job
 from tests.admin.helpers import get_form_data, get_page_text
-from tests.support.tools import lock_until_awaited
+from tests.support.concurrency import lock_until_awaited
 
 JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]

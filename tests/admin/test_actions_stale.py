@@ -13,7 +13,7 @@ from django_pgqueue import operations
 from django_pgqueue.models import Job, Schedule, Worker
 from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_form_data, get_page_text
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 MakeJob = Callable[..., Job]
 RunAction = Callable[..., list[str]]

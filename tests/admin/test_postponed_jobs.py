@@ -18,7 +18,7 @@ from testproject import consumer
 from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
 from tests.admin.test_speed import count_buffers
 from tests.support.history import get_history_summary, load_job_history
-from tests.support.tools import claim_one, new_job, save_outcome_batch
+from tests.support.jobs import claim_one, new_job, save_outcome_batch
 
 JOBS = "/admin/django_pgqueue/job/"
 ERROR = "TypeError: the <b>plan</b> is missing"

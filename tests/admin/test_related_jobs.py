@@ -24,7 +24,7 @@ from django_pgqueue.tracebacks import FormattedException
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.admin.helpers import get_page_text
-from tests.support.tools import claim_one, new_job, new_jobs
+from tests.support.jobs import claim_one, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
 

@@ -5,7 +5,7 @@ import pytest
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Event, Job
 from testproject import consumer
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 from .checker import PageChecker
 

@@ -14,7 +14,7 @@ from django_pgqueue import task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_database_encoding
 from django_pgqueue.models import Job
-from tests.support.tools import session
+from tests.support.concurrency import session
 
 pytestmark = pytest.mark.django_db(databases=["default", "latin"], transaction=True)
 

@@ -27,8 +27,8 @@ from django_pgqueue.worker.attempt import failures
 from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
+from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 from tests.support.harness import ProcessHarness
-from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 

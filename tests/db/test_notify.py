@@ -17,7 +17,8 @@ from django_pgqueue.db import notify
 from django_pgqueue.maintenance.promote import JobPromoter
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
-from tests.support.tools import claim_one, new_job, run_concurrently, session
+from tests.support.concurrency import run_concurrently, session
+from tests.support.jobs import claim_one, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

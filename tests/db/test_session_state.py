@@ -17,7 +17,7 @@ from django_pgqueue.db.session_state import Session, get_session, is_familiar_st
 from django_pgqueue.db.sessions import CURRENT_TRACKER, configure_worker_connections
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
-from tests.support.tools import DatabaseThread
+from tests.support.concurrency import DatabaseThread
 from tests.worker.batches import run_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]

@@ -23,7 +23,7 @@ from django_pgqueue.policies.workflows import cancel_dependents
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.memory import JOBS, collect_and_run_jobs
 from testproject import consumer
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 pytestmark = pytest.mark.django_db
 

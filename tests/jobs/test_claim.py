@@ -16,8 +16,9 @@ from django_pgqueue.models import Failure, Job
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.plans.explain import explain
-from tests.support.holding import disconnect_at_commit
-from tests.support.tools import LONG, claim_one, expire, new_job, new_jobs, row, session
+from tests.support.concurrency import session
+from tests.support.database_faults import disconnect_at_commit
+from tests.support.jobs import LONG, claim_one, expire, new_job, new_jobs, row
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]

@@ -16,14 +16,8 @@ from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import run_jobs
 from testproject import consumer
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire,
-    row,
-    save_outcome_batch,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, wait_until_blocked
+from tests.support.jobs import claim_one, expire, row, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

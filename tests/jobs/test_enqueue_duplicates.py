@@ -17,7 +17,8 @@ from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject import consumer
-from tests.support.tools import DatabaseThread, claim_one
+from tests.support.concurrency import DatabaseThread
+from tests.support.jobs import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -22,8 +22,9 @@ from django_pgqueue.jobs.progress import save_progress, validate_progress
 from django_pgqueue.jobs.renew import extend_leases
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.tracebacks import format_exception_as_text
-from tests.support.holding import build_job_context
-from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs
+from tests.support.leases import build_job_context
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
 

@@ -11,7 +11,7 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.models import Failure
 from testproject import consumer
-from tests.support.tools import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
 from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]

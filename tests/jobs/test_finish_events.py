@@ -14,7 +14,7 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from testproject import consumer
-from tests.support.tools import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
+from tests.support.jobs import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]

@@ -10,7 +10,7 @@ from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reclaim import reclaim
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject import consumer
-from tests.support.tools import claim_one, expire, new_job
+from tests.support.jobs import claim_one, expire, new_job
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
 

@@ -17,16 +17,9 @@ from django_pgqueue.models import Job, Rejection
 from django_pgqueue.signals import completion_rejected, lease_lost
 from testproject import consumer
 from testproject.lab.waiting import until
-from tests.support.holding import LEASE_LOSS_CASES, build_claimed_job, build_job_context, heartbeat_running
-from tests.support.tools import (
-    WAIT_TIMEOUT,
-    claim_one,
-    expire,
-    expire_and_reclaim,
-    new_job,
-    only_rejection,
-    row,
-)
+from tests.support.concurrency import WAIT_TIMEOUT
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, only_rejection, row
+from tests.support.leases import LEASE_LOSS_CASES, build_claimed_job, build_job_context, heartbeat_running
 from tests.support.writes import WRITES as PLAIN_WRITES
 from tests.support.writes import claim_after_failover, complete, every_write, exhaust_attempts, release
 
@@ -159,7 +152,7 @@ def test_rejection_is_committed_before_signal_is_sent(lease):
     counts = []
 
     def receive(job_id, **kwargs):
-        from tests.support.tools import DatabaseThread
+        from tests.support.concurrency import DatabaseThread
 
         counts.append(DatabaseThread(lambda: Rejection.objects.filter(job_id=job_id).count()).result())
 

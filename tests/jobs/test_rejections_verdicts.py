@@ -12,8 +12,8 @@ from django_pgqueue.jobs import claim, outcomes
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject import consumer
-from tests.support.holding import disconnect_at_commit
-from tests.support.tools import (
+from tests.support.database_faults import disconnect_at_commit
+from tests.support.jobs import (
     claim_one,
     expire,
     expire_and_reclaim,

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.constants import Verdict
 from testproject import consumer
-from tests.support.tools import LONG, claim_one, new_job, row
+from tests.support.jobs import LONG, claim_one, new_job, row
 from tests.support.writes import renew
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]

@@ -17,7 +17,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.jobs.reporting import should_log_outcome
 from django_pgqueue.models import Job
-from tests.support.tools import claim_one, finalize_and_report, new_job
+from tests.support.jobs import claim_one, finalize_and_report, new_job
 from tests.worker.batches import run_until_all_finished
 
 pytestmark = pytest.mark.django_db(transaction=True)

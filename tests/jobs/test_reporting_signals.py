@@ -22,7 +22,7 @@ from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
-from tests.support.tools import finalize_and_report
+from tests.support.jobs import finalize_and_report
 
 pytestmark = pytest.mark.compat
 

@@ -13,7 +13,7 @@ from django_pgqueue.compat import TASKS_PACKAGE, TaskResultStatus, task_backends
 from django_pgqueue.jobs.progress import Progress
 from django_pgqueue.models import Job
 from testproject import consumer
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 

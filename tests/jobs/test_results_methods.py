@@ -18,7 +18,8 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.results import JobResult
 from django_pgqueue.models import Event, Job
 from testproject import consumer
-from tests.support.tools import DatabaseThread, claim_one
+from tests.support.concurrency import DatabaseThread
+from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker, succeed
 
 with_db = pytest.mark.django_db

@@ -8,7 +8,8 @@ import pytest
 from django.test import override_settings
 
 from tests.admin.conftest import make_staff_client, run_action, superuser_client  # noqa: F401
-from tests.mail.tools import LOCMEM, SMTP, MailServer, build_email_settings
+from tests.mail.backends import LOCMEM, SMTP, build_email_settings
+from tests.mail.smtp_server import MailServer
 
 
 @pytest.fixture

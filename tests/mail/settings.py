@@ -3,6 +3,6 @@
 import os
 
 from tests.integration.processes.settings import *  # noqa: F403
-from tests.mail.tools import SMTP, build_email_settings
+from tests.mail.backends import SMTP, build_email_settings
 
 globals().update(build_email_settings(SMTP, port=int(os.environ["MAIL_PORT"])))

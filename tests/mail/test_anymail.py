@@ -25,7 +25,9 @@ from django.utils.translation import gettext_lazy
 from django_pgqueue.exceptions import DoNotRetry, JobTimeout, Retry
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import BINARY, SMTP, build_mime_parts, get_email_error_records, send_directly
+from tests.mail.attachments import BINARY, build_mime_parts
+from tests.mail.backends import SMTP, send_directly
+from tests.support.logs import get_email_error_records
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com", "bob@example.com"]

@@ -24,16 +24,9 @@ from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import (
-    BINARY,
-    HAS_MAILERS,
-    LOCMEM,
-    QUEUED,
-    SMTP,
-    MailServer,
-    build_mime_parts,
-    send_directly,
-)
+from tests.mail.attachments import BINARY, build_mime_parts
+from tests.mail.backends import HAS_MAILERS, LOCMEM, QUEUED, SMTP, send_directly
+from tests.mail.smtp_server import MailServer
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com"]

@@ -9,8 +9,8 @@ from django.core import mail
 from django_pgqueue.mail.messages import decode_message
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.tools import HAS_MAILERS
-from tests.support.tools import new_job
+from tests.mail.backends import HAS_MAILERS
+from tests.support.jobs import new_job
 
 pytestmark = [pytest.mark.essential, pytest.mark.usefixtures("queued")]
 

@@ -15,8 +15,9 @@ from django_pgqueue.testing import run_jobs
 from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_page_html
 from tests.admin.test_job_list import find
-from tests.mail.tools import MailServer, get_log_without_email_errors
+from tests.mail.smtp_server import MailServer
 from tests.support.harness import ProcessHarness
+from tests.support.logs import get_log_without_email_errors
 
 pytestmark = pytest.mark.urls("tests.mail.urls")
 SIZE = 25 * 1024**2

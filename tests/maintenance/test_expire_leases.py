@@ -9,7 +9,8 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
-from tests.support.tools import expire, new_jobs, only_rejection, row, session
+from tests.support.concurrency import session
+from tests.support.jobs import expire, new_jobs, only_rejection, row
 from tests.support.writes import WRITES, every_write
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]

@@ -22,21 +22,14 @@ from django_pgqueue.maintenance.prune import (
 )
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
 from testproject import consumer
-from tests.support.rows import (
+from tests.support.concurrency import run_concurrently, session
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, new_jobs, row
+from tests.support.pruning import (
     DAY,
     build_job_pruner,
     get_remaining_job_ids,
     insert_finished_jobs,
     prune_until_done,
-)
-from tests.support.tools import (
-    claim_one,
-    expire_and_reclaim,
-    new_job,
-    new_jobs,
-    row,
-    run_concurrently,
-    session,
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)

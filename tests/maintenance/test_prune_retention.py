@@ -18,8 +18,8 @@ from django_pgqueue.maintenance.prune import (
 )
 from django_pgqueue.models import Job
 from testproject import consumer
-from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs, prune_until_done
-from tests.support.tools import claim_one, new_job
+from tests.support.jobs import claim_one, new_job
+from tests.support.pruning import DAY, get_remaining_job_ids, insert_finished_jobs, prune_until_done
 
 
 def test_job_history_is_kept_as_long_as_failed_jobs() -> None:

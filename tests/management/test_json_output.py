@@ -14,7 +14,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue.models import Failure, Worker
 from tests.project.docs.blocks import ROOT
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 PAGE = (ROOT / "docs/reference/commands.md").read_text()
 STATUS_KEYS = {

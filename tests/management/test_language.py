@@ -21,8 +21,8 @@ from django_pgqueue import operations, task
 from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import overview
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
+from tests.support.jobs import new_job, new_jobs
 from tests.support.languages import FullwidthTranslations
-from tests.support.tools import new_job, new_jobs
 
 FULL_WIDTH_LETTER = re.compile("[Ａ-ｚ]")
 

@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command, execute_from_comm
 
 from django_pgqueue.management.subcommands import SUBCOMMANDS, load_subcommand
 from django_pgqueue.models import Event, Job
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 
 def run_from_command_line(*args: str) -> int | str | None:

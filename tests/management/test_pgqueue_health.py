@@ -21,7 +21,8 @@ from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring.health import PROBLEM_TITLES
 from tests.project.docs.blocks import ROOT
-from tests.support.tools import new_job, session
+from tests.support.concurrency import session
+from tests.support.jobs import new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 MONITORING_PAGE = (ROOT / "docs/howto/monitoring.md").read_text()

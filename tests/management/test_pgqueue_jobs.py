@@ -15,7 +15,7 @@ from django.utils import timezone
 from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
 from testproject import consumer
-from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -15,7 +15,8 @@ from django.utils import timezone
 from django_pgqueue import operations
 from django_pgqueue.models import Job
 from testproject import consumer
-from tests.support.tools import before_first_lock, claim_one, new_job, new_jobs, row
+from tests.support.concurrency import before_first_lock
+from tests.support.jobs import claim_one, new_job, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue.models import Event, Job, Revocation
-from tests.support.rows import DAY, get_remaining_job_ids, insert_finished_jobs
+from tests.support.pruning import DAY, get_remaining_job_ids, insert_finished_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 
 from django_pgqueue import operations
 from django_pgqueue.models import Queue
-from tests.support.tools import new_job, new_jobs
+from tests.support.jobs import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

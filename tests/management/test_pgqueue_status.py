@@ -18,8 +18,8 @@ from django_pgqueue.management.subcommands.status import build_report_sections, 
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.support.jobs import new_job, new_jobs
 from tests.support.task_stats import get_histogram_bucket_index
-from tests.support.tools import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 MINUTE = timedelta(minutes=1)

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Worker
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 pytestmark = pytest.mark.django_db
 TASK = f"{'package.' * 20}send_mail"

@@ -15,7 +15,7 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Job, LimitState, Prerequisite, Schedule
 from django_pgqueue.views import MetricsView
 from tests.project.docs.blocks import ROOT
-from tests.support.tools import claim_one, new_job, new_jobs
+from tests.support.jobs import claim_one, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)

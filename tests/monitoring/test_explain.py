@@ -13,7 +13,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Queue, Worker
 from testproject import consumer
 from tests.support.history import get_history_summary
-from tests.support.tools import claim_one, expire, new_job, save_outcome_batch
+from tests.support.jobs import claim_one, expire, new_job, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

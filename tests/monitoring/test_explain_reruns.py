@@ -12,7 +12,7 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job
 from testproject import consumer
 from tests.support.history import get_history_summary
-from tests.support.tools import claim_one, expire_and_reclaim, new_job, save_outcome_batch
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 NO_DELAY = timedelta(0)

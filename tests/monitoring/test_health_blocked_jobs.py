@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.models import Job, JobStats, LimitState, Prerequisite
 from django_pgqueue.monitoring.stalls import MAX_SCANNED_BLOCKED_JOBS
-from tests.support.tools import new_jobs
+from tests.support.jobs import new_jobs
 
 from .test_overview import add_job, add_worker
 

@@ -9,7 +9,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.monitoring.history import AttemptStatus
 from testproject import consumer
 from tests.support.history import load_job_history
-from tests.support.tools import claim_one, expire_and_reclaim, new_job, row
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

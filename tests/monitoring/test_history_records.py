@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 
 from tests.admin.test_speed import count_buffers
 from tests.support.history import load_job_history
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 FAILURES = """
     INSERT INTO django_pgqueue_failure (job_id, generation, kind, worker, exception_class, message, traceback)

@@ -23,7 +23,7 @@ from tests.management.test_pgqueue_status import run_status
 from tests.monitoring.test_overview import add_worker, problem_kinds
 from tests.policies.test_schedules import create_schedule, run_scheduler
 from tests.project.docs.blocks import ROOT
-from tests.support.tools import claim_one, new_job, new_jobs
+from tests.support.jobs import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db

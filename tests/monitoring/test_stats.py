@@ -27,8 +27,8 @@ from django_pgqueue.monitoring.stats import (
     StatsPruner,
 )
 from django_pgqueue.tracebacks import FormattedException
+from tests.support.jobs import claim_one, new_job
 from tests.support.task_stats import get_histogram_bucket_index
-from tests.support.tools import claim_one, new_job
 from tests.worker.factories import make_lease_for_queue
 
 ERROR = FormattedException(exception_class="builtins.ValueError", message="", traceback="")

@@ -23,7 +23,8 @@ from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import selection, transitions
 from django_pgqueue.testing import run_jobs
 from testproject import consumer
-from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one, expire, new_job, new_jobs, row
 from tests.testing.tasks import fail_permanently
 from tests.worker.batches import succeed
 

@@ -12,7 +12,7 @@ from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.status import format_rate
 from django_pgqueue.tasks.registry import task_providers
 from django_pgqueue.testing import run_jobs
-from tests.support.tools import get_messages
+from tests.support.logs import get_messages
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,7 +13,8 @@ from django_pgqueue import operations
 from django_pgqueue.constants import MAX_ACTOR
 from django_pgqueue.models import Queue
 from tests.integration.plans.explain import explain
-from tests.support.tools import get_messages, new_job, new_jobs
+from tests.support.jobs import new_job, new_jobs
+from tests.support.logs import get_messages
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

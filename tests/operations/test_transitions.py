@@ -18,16 +18,8 @@ from django_pgqueue.models import Event, Failure, Job
 from django_pgqueue.operations import retry
 from testproject import consumer
 from testproject.consumer import fail
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire,
-    expire_and_reclaim,
-    new_job,
-    row,
-    session,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, session, wait_until_blocked
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, row
 from tests.worker.batches import run_until_all_finished, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)

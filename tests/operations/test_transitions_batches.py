@@ -19,17 +19,9 @@ from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
 from django_pgqueue.operations.selection import SelectedJob, read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
-from tests.support.rows import build_job_pruner, prune_until_done
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    lock_until_awaited,
-    new_job,
-    new_jobs,
-    row,
-    session,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, lock_until_awaited, session, wait_until_blocked
+from tests.support.jobs import claim_one, new_job, new_jobs, row
+from tests.support.pruning import build_job_pruner, prune_until_done
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

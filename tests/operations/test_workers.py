@@ -16,7 +16,7 @@ from django_pgqueue.monitoring.status import WorkerHealth, build_worker_status
 from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
-from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
+from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

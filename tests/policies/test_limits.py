@@ -27,7 +27,8 @@ from django_pgqueue.policies.limits import (
 from django_pgqueue.tasks.limits import Limit as Shared
 from django_pgqueue.tasks.limits import Rate
 from testproject import consumer
-from tests.support.tools import claim_one, expire, new_job, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one, expire, new_job
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

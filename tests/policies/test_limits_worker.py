@@ -13,7 +13,8 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
 from django_pgqueue.policies.limits import LimitUnblocker, LimitUnblockResult, unblock_jobs
-from tests.support.tools import claim_one, new_job, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

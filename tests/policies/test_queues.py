@@ -16,7 +16,7 @@ from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
 from testproject import consumer
 from tests.support.databases import build_database_url
-from tests.support.tools import (
+from tests.support.jobs import (
     claim_one,
     claim_with_queue_settings,
     expire,

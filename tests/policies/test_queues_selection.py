@@ -12,7 +12,7 @@ from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.policies.queues import SLOW_LOOKUP_SAMPLES, QueueSelector, QueueSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
-from tests.support.tools import new_job, new_jobs
+from tests.support.jobs import new_job, new_jobs
 from tests.worker.factories import make_lease_for_queue
 
 

@@ -18,7 +18,7 @@ from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import MAX_DUE_SCHEDULES, Scheduler
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
-from tests.support.tools import session
+from tests.support.concurrency import session
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)

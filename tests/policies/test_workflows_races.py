@@ -14,7 +14,8 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.policies import workflows
 from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents
 from testproject import consumer
-from tests.support.tools import claim_one, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
 from .test_workflows import add, fail, states

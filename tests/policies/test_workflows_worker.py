@@ -17,7 +17,7 @@ from django_pgqueue.policies.workflows import (
 )
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 from testproject import consumer
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

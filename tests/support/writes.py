@@ -9,7 +9,7 @@ from django_pgqueue.constants import Verdict
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job
 from testproject import consumer
-from tests.support.tools import claim_one, expire, expire_and_reclaim, row
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, row
 
 SECOND = timedelta(seconds=1)
 

@@ -15,7 +15,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.overrides import decode_execution_option_overrides
 from django_pgqueue.worker.attempt.executor import JobExecutor
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 from tests.worker.factories import make_claimed_job
 
 HOUR = timedelta(hours=1)

@@ -17,7 +17,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import Outcome, arun_jobs, run_jobs
 from testproject.shop.models import Order
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 from tests.testing import tasks
 from tests.testing.test_transactions import orders
 

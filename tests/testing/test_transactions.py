@@ -14,7 +14,7 @@ from django_pgqueue.models import Failure
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.transactions import emulate_autocommit
 from testproject.shop.models import Order
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 
 def create_order(number: str) -> None:

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness, Worker
-from tests.worker.tools import StartWorker
+from tests.worker.subprocesses import StartWorker
 
 
 @pytest.fixture(params=["threads", pytest.param("processes", marks=pytest.mark.slow)])

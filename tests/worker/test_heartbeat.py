@@ -10,8 +10,9 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Job, Rejection
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import build_job_context, heartbeat_running
-from tests.support.tools import WAIT_TIMEOUT, DatabaseThread, claim_one, new_job, new_jobs, row, session
+from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread, session
+from tests.support.jobs import claim_one, new_job, new_jobs, row
+from tests.support.leases import build_job_context, heartbeat_running
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

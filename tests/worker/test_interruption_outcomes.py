@@ -14,9 +14,9 @@ from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.attempt.interrupts import INTERRUPT_SIGNAL
 from tests.support.harness import ProcessHarness
 from tests.worker.cancelled_tasks import OPTIONS, wait_until_cancelled
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, get_effects
 from tests.worker.tasks import insert_effect
 from tests.worker.timeout_tasks import run_query
-from tests.worker.tools import LONG_LEASE_FLAGS, get_effects
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 

@@ -15,8 +15,8 @@ from django_pgqueue.worker import main
 from django_pgqueue.worker.main import MemoryMonitor, WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
+from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 from tests.support.harness import ProcessHarness
-from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
 
 started, may_end = threading.Event(), threading.Event()
 

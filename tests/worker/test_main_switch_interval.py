@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.harness import ProcessHarness
 from tests.worker.batches import run_worker
+from tests.worker.subprocesses import enqueue
 from tests.worker.tasks import get_switch_interval
-from tests.worker.tools import enqueue
 
 pytestmark = pytest.mark.threads
 

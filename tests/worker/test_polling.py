@@ -26,7 +26,7 @@ from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import MAX_PAUSE_SECONDS, LiveWorkerCounts
 from tests.integration.processes.tasks import noop
 from tests.support.harness import ProcessHarness
-from tests.support.tools import claim_one, new_job, new_jobs
+from tests.support.jobs import claim_one, new_job, new_jobs
 from tests.worker.latency import QUICK_SECONDS, enqueue_noop, measure_pickup_seconds, wait_for_idle_workers
 
 pytestmark = pytest.mark.django_db(transaction=True)

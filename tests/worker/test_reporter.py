@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, StartWorker, enqueue
 
 
 @pytest.mark.slow

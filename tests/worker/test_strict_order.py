@@ -21,7 +21,7 @@ from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.management.test_worker_options import parse_worker_flags
 from tests.support.databases import build_database_url
 from tests.support.harness import ProcessHarness
-from tests.support.tools import new_job, new_jobs
+from tests.support.jobs import new_job, new_jobs
 
 # The order is not alphabetical, which is the order in which queues take turns.
 FLAGS = ("--queue-name", "urgent,normal,bulk", "--strict-order")

@@ -12,7 +12,7 @@ import pytest
 from django_pgqueue import operations
 from django_pgqueue.tracebacks import find_task_line
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import get_effects
+from tests.worker.subprocesses import get_effects
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 

@@ -15,7 +15,7 @@ from django_pgqueue.contrib.celery.attempt import CeleryAttempt
 from django_pgqueue.contrib.celery.conf import get_backend
 from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.models import Job
-from tests.support.holding import build_job_context
+from tests.support.leases import build_job_context
 from tests.worker.batches import succeed
 
 pytestmark = pytest.mark.essential

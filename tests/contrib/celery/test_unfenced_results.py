@@ -17,8 +17,8 @@ from django.db import connection
 
 from django_pgqueue.contrib.celery.attempt import CeleryAttempt
 from django_pgqueue.jobs.running.claimed_job import StopReason
-from tests.support.holding import build_job_context
-from tests.support.tools import claim_one, new_job
+from tests.support.jobs import claim_one, new_job
+from tests.support.leases import build_job_context
 
 from .harness import Site
 from .test_crashes import SETTINGS, get_result, start_worker, wait_until_idle

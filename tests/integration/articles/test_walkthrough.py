@@ -19,17 +19,8 @@ from django_pgqueue.models import Job, Rejection
 from testproject import consumer
 from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
 from testproject.shop.models import Order, Receipt
-from tests.support.tools import (
-    backend_pid,
-    claim_one,
-    expire,
-    expire_and_reclaim,
-    new_job,
-    new_jobs,
-    only_rejection,
-    row,
-    session,
-)
+from tests.support.concurrency import backend_pid, session
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs, only_rejection, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -9,7 +9,7 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.jobs.finish import save_failures_and_events
 from django_pgqueue.tracebacks import format_exception_as_text
 from tests.integration.plans.explain import explain
-from tests.support.tools import new_job
+from tests.support.jobs import new_job
 
 JOBS = 50
 

@@ -13,7 +13,7 @@ from django_pgqueue.contrib.celery.control import COMMANDS, REVOKE_BATCH_SIZE
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.history import fetch_job_with_history_fields
 from django_pgqueue.monitoring.status import fetch_failure_groups
-from tests.support.holding import build_job_context
+from tests.support.leases import build_job_context
 from tests.worker.batches import succeed
 
 from .explain import explain_all

@@ -12,7 +12,7 @@ from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Job
 from tests.integration.plans.explain import explain
-from tests.support.tools import new_job, new_jobs
+from tests.support.jobs import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mail.tools import HAS_MAILERS, LOCMEM, MailServer
+from tests.mail.backends import HAS_MAILERS, LOCMEM
+from tests.mail.smtp_server import MailServer
 
 from .project import Project
 

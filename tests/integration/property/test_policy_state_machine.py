@@ -28,7 +28,7 @@ from tests.integration.property.test_job_state_machine import (
     sessions,
 )
 from tests.integration.property.test_job_state_machine import limits as counts
-from tests.support.tools import claim_with_queue_settings, reclaim_with_queue_settings
+from tests.support.jobs import claim_with_queue_settings, reclaim_with_queue_settings
 
 CONCURRENCY = {"one": 1, "two": 2}
 keys = st.sampled_from([*CONCURRENCY])

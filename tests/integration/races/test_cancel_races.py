@@ -11,15 +11,8 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize, JobSelection
 from django_pgqueue.models import Rejection
 from testproject import consumer
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    new_job,
-    new_jobs,
-    row,
-    run_in_lockstep,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, run_in_lockstep, wait_until_blocked
+from tests.support.jobs import claim_one, new_job, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -13,18 +13,8 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Failure, Job, Rejection
 from testproject import consumer
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire,
-    new_job,
-    new_jobs,
-    row,
-    run_concurrently,
-    save_outcome_batch,
-    session,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, run_concurrently, session, wait_until_blocked
+from tests.support.jobs import claim_one, expire, new_job, new_jobs, row, save_outcome_batch
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -18,7 +18,8 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.tracebacks import format_exception_as_text
 from testproject import consumer
 from testproject.shop.models import Order
-from tests.support.tools import WAIT_TIMEOUT, new_jobs, run_concurrently
+from tests.support.concurrency import WAIT_TIMEOUT, run_concurrently
+from tests.support.jobs import new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

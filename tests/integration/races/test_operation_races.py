@@ -17,7 +17,8 @@ from django_pgqueue.operations import transitions
 from django_pgqueue.operations.selection import read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION
 from testproject import consumer
-from tests.support.tools import claim_one, new_jobs, row, run_concurrently, run_in_lockstep
+from tests.support.concurrency import run_concurrently, run_in_lockstep
+from tests.support.jobs import claim_one, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,16 +8,8 @@ from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Rejection
 from testproject import consumer
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire,
-    expire_and_reclaim,
-    new_job,
-    new_jobs,
-    row,
-    session,
-)
+from tests.support.concurrency import DatabaseThread, session
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

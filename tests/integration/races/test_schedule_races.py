@@ -11,7 +11,7 @@ from django.db import connection
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import Scheduler
-from tests.support.tools import run_in_lockstep
+from tests.support.concurrency import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -19,7 +19,8 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire, promote
 from django_pgqueue.models import Event, Job
 from testproject import consumer
-from tests.support.tools import DatabaseThread, row, run_concurrently, wait_until_blocked
+from tests.support.concurrency import DatabaseThread, run_concurrently, wait_until_blocked
+from tests.support.jobs import row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

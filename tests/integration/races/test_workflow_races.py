@@ -16,7 +16,7 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Job
 from django_pgqueue.policies.workflows import DependencyResolver
-from tests.support.tools import run_in_lockstep
+from tests.support.concurrency import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,16 +15,9 @@ from django_pgqueue.jobs.running.guards import WorkerShutdown
 from django_pgqueue.models import Job, Rejection
 from testproject import consumer
 from testproject.shop.models import Order
-from tests.support.holding import LEASE_LOSS_CASES, build_job_context
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire,
-    expire_and_reclaim,
-    new_job,
-    only_rejection,
-    row,
-)
+from tests.support.concurrency import DatabaseThread
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, only_rejection, row
+from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 

@@ -14,8 +14,9 @@ from django_pgqueue.jobs.running.claimed_job import AttemptOptions, StopReason
 from django_pgqueue.models import Job, Rejection
 from testproject import consumer
 from testproject.lab.waiting import until
-from tests.support.holding import build_job_context, heartbeat_running
-from tests.support.tools import WAIT_TIMEOUT, claim_one, expire_and_reclaim, new_job, row
+from tests.support.concurrency import WAIT_TIMEOUT
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
+from tests.support.leases import build_job_context, heartbeat_running
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 

@@ -13,16 +13,10 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Effect, Job
 from testproject import consumer
-from tests.support.holding import LEASE_LOSS_CASES, build_job_context, inject_insert_conflicts
-from tests.support.tools import (
-    DatabaseThread,
-    claim_one,
-    expire_and_reclaim,
-    new_job,
-    new_jobs,
-    only_rejection,
-    session,
-)
+from tests.support.concurrency import DatabaseThread, session
+from tests.support.database_faults import inject_insert_conflicts
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job, new_jobs, only_rejection
+from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 

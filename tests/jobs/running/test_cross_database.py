@@ -14,8 +14,8 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
 from tests.jobs.running.test_blocks import create_order, for_fence_and_complete, order_numbers
-from tests.support.holding import build_job_context
-from tests.support.tools import claim_one, new_job, row
+from tests.support.jobs import claim_one, new_job, row
+from tests.support.leases import build_job_context
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

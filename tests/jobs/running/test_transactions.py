@@ -17,18 +17,10 @@ from django_pgqueue.testing import run_jobs
 from testproject import consumer
 from testproject.lab.waiting import until
 from testproject.shop.models import Order
-from tests.support.holding import build_job_context, heartbeat_running, inject_insert_conflicts
-from tests.support.tools import (
-    LONG,
-    DatabaseThread,
-    claim_one,
-    expire,
-    new_job,
-    only_rejection,
-    row,
-    session,
-    wait_until_blocked,
-)
+from tests.support.concurrency import DatabaseThread, session, wait_until_blocked
+from tests.support.database_faults import inject_insert_conflicts
+from tests.support.jobs import LONG, claim_one, expire, new_job, only_rejection, row
+from tests.support.leases import build_job_context, heartbeat_running
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 

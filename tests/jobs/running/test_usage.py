@@ -9,7 +9,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue import DoNotRetry, task
 from django_pgqueue.testing import assert_idempotent, run_jobs
-from tests.support.tools import get_messages
+from tests.support.logs import get_messages
 
 pytestmark = pytest.mark.django_db
 

@@ -16,7 +16,7 @@ from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Event, Job
 from django_pgqueue.testing import run_jobs
 from testproject.shop.models import Product, ProductImport
-from tests.support.tools import claim_one
+from tests.support.jobs import claim_one
 
 from .blocks import ROOT
 

@@ -26,8 +26,8 @@ from django_pgqueue import chain, group, operations, task
 from django_pgqueue.contrib.celery.control import COMMANDS
 from django_pgqueue.db.readiness import find_database_problem
 from django_pgqueue.models import Job, Schedule, Worker
+from tests.support.concurrency import session
 from tests.support.harness import ProcessHarness
-from tests.support.tools import session
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text()
 EXPLAINED_JOB_ID = 10**9

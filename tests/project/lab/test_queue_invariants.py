@@ -28,7 +28,7 @@ from django_pgqueue.models import (
 )
 from testproject import consumer
 from testproject.lab.queue_invariants import INVARIANTS, find_violations
-from tests.support.tools import claim_one, expire, expire_and_reclaim, new_job, new_jobs
+from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
 LONG_AGO = Now() - timedelta(minutes=10)

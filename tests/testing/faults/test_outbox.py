@@ -13,7 +13,7 @@ from django.test import override_settings
 from django_pgqueue import task
 from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
-from tests.mail.tools import LOCMEM, build_email_settings
+from tests.mail.backends import LOCMEM, build_email_settings
 
 pytestmark = pytest.mark.django_db
 

@@ -9,7 +9,7 @@ from django_pgqueue.compat import task_finished
 from django_pgqueue.testing import run_jobs
 from tests.support.harness import ProcessHarness
 from tests.worker import hostile
-from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, StartWorker
 
 # The exception class that each task's failure records. Python's own context managers assign to __traceback__,
 # so an exception that leaves a transaction may be replaced by the error from that assignment.

@@ -28,7 +28,7 @@ from django_pgqueue.worker.attempt.loader import (
     postpone_job_without_matching_task,
 )
 from testproject.consumer import complete, fail, release
-from tests.support.tools import claim_one, new_job, new_jobs
+from tests.support.jobs import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -14,7 +14,7 @@ from django_pgqueue.worker.loop.claimer import JobClaimer
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from testproject import consumer
-from tests.support.tools import claim_one, new_job, save_outcome_batch
+from tests.support.jobs import claim_one, new_job, save_outcome_batch
 
 
 def make_claimer(monkeypatch, worker: str = "A") -> JobClaimer:

@@ -21,7 +21,8 @@ from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
-from tests.support.tools import claim_one, expire_and_reclaim, new_job, session
+from tests.support.concurrency import session
+from tests.support.jobs import claim_one, expire_and_reclaim, new_job
 from tests.worker.factories import make_claimed_job
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness, Worker
-from tests.worker.tools import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 

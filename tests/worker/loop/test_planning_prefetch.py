@@ -19,7 +19,7 @@ from django_pgqueue.worker.loop.planning import (
 )
 from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_lease
-from tests.worker.tools import TASKS, enqueue
+from tests.worker.subprocesses import TASKS, enqueue
 
 
 def make_prefetcher(slots: int = 4, *, free_slots: int = 0) -> Prefetcher:

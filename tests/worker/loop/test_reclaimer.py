@@ -24,8 +24,9 @@ from django_pgqueue.worker.loop.reclaimer import ExpiredLeaseReclaimer
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from testproject import consumer
+from tests.support.concurrency import session
 from tests.support.harness import ProcessHarness
-from tests.support.tools import claim_one, expire, new_job, new_jobs, row, session
+from tests.support.jobs import claim_one, expire, new_job, new_jobs, row
 from tests.worker.factories import make_claimed_job
 
 

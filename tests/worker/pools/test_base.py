@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effects, is_running
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effects, is_running
 
 
 @pytest.mark.slow

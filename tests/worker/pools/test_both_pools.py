@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
 
 pytestmark = pytest.mark.compat
 

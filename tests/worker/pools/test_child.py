@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import enqueue, get_pool_children, start_process_worker
+from tests.worker.subprocesses import enqueue, get_pool_children, start_process_worker
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 

@@ -11,7 +11,7 @@ import pytest
 
 from testproject.lab.waiting import pause
 from tests.support.harness import ProcessHarness, Worker
-from tests.worker.tools import enqueue_with_followers, get_pool_children, start_process_worker
+from tests.worker.subprocesses import enqueue_with_followers, get_pool_children, start_process_worker
 
 CRASHED = "django_pgqueue.exceptions.JobCrashed"
 LARGE = 1_000_000  # Several times the size of the socket buffer.

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness, Worker
-from tests.worker.tools import (
+from tests.worker.subprocesses import (
     TASKS,
     enqueue,
     get_effects,

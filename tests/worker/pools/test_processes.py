@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness, is_alive
-from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
+from tests.worker.subprocesses import enqueue, get_pool_children, is_running, start_process_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
 

@@ -8,7 +8,7 @@ from django.core.management import call_command
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import LONG_LEASE_FLAGS, get_effects, is_running
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, get_effects, is_running
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 

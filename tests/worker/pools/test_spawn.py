@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.tools import enqueue, get_pool_children, is_running, start_process_worker
+from tests.worker.subprocesses import enqueue, get_pool_children, is_running, start_process_worker
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness
 from tests.worker.pools.harness import SECONDS, MakeHarness, anoop, fail_to_start_thread, make_harness, noop
-from tests.worker.tools import LONG_LEASE_FLAGS, enqueue
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, enqueue
 
 __all__ = ["make_harness"]  # the fixture
 

@@ -24,7 +24,7 @@ from django_pgqueue.worker.pools.threads import ThreadPool
 from django_pgqueue.worker.process import probes
 from testproject.lab.waiting import until
 from tests.management.test_worker_options import parse_worker_flags
-from tests.support.tools import WAIT_TIMEOUT, DatabaseThread
+from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 
 DOCS = (Path(__file__).parents[3] / "docs/howto/deployment.md").read_text()
 HTTP_PROBES = dict(re.findall(r"(\w+)Probe:\n +httpGet: \{path: (\S+), port: 8001\}", DOCS))

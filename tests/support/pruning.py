@@ -9,7 +9,7 @@ from django.db.models.functions import Now
 from django_pgqueue.conf import Options
 from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job
-from tests.support.tools import new_jobs
+from tests.support.jobs import new_jobs
 
 DAY = timedelta(days=1)
 

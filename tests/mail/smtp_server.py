@@ -1,0 +1,41 @@
+"""An SMTP server for the email tests and their workers."""
+
+import email.policy
+import socket
+from typing import Any
+
+from aiosmtpd.controller import Controller
+
+
+class MailServer:
+    """A local SMTP server that records every message, including those that it refuses."""
+
+    def __init__(self) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.port = probe.getsockname()[1]
+        self.data_replies: list[str] = []  # For the next messages. Later ones are accepted.
+        self.recipient_replies: dict[str, str] = {}
+        self.envelopes: list[Any] = []
+        self._controller: Controller | None = None
+
+    @property
+    def messages(self) -> list[Any]:
+        return [
+            email.message_from_bytes(item.content, policy=email.policy.default) for item in self.envelopes
+        ]
+
+    def start(self) -> None:
+        self._controller = Controller(self, hostname="127.0.0.1", port=self.port, data_size_limit=None)
+        self._controller.start()
+
+    def stop(self) -> None:
+        if self._controller is not None:
+            self._controller.stop()
+
+    async def handle_RCPT(self, server: Any, session: Any, envelope: Any, address: str, options: Any) -> str:
+        envelope.rcpt_tos.append(address)
+        return self.recipient_replies.get(address, "250 OK")
+
+    async def handle_DATA(self, server: Any, session: Any, envelope: Any) -> str:
+        self.envelopes.append(envelope)
+        return self.data_replies.pop(0) if self.data_replies else "250 OK"
