@@ -20,9 +20,13 @@ from django_pgqueue.formatting import format_duration
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.tracebacks import format_exception_as_text, format_plain_stack
-from tests.jobs.test_reporting_logs import fail
 
 pytestmark = pytest.mark.essential
+
+
+@task(max_attempts=1)
+def fail() -> None:
+    raise LookupError("no such order\nand a second line")
 
 
 def raise_at_depth(depth: int) -> None:

@@ -12,8 +12,7 @@ from django.utils import timezone
 
 from django_pgqueue.compat import is_task
 from django_pgqueue.models import Job
-
-JOBS = "/admin/django_pgqueue/job/"
+from tests.admin.paths import JOBS
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,7 @@
 """Helpers that extract text, form data and SQL queries from admin pages."""
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 from django.db import connection
@@ -8,6 +9,8 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.models import Job
+
+Staff = Callable[..., Client]  # The type of the `make_staff_client` fixture.
 
 
 def get_page_html(response: Any) -> str:
@@ -54,3 +57,11 @@ def get_data_queries(captured: CaptureQueriesContext) -> list[str]:
     return [
         query["sql"] for query in captured if not re.search("SAVEPOINT|'statement_timeout'", query["sql"])
     ]
+
+
+def get_form_errors(response: Any) -> dict[str, list[str]]:
+    assert response.status_code == 200
+    return {
+        name: [str(each) for each in found]
+        for name, found in response.context["adminform"].form.errors.items()
+    }

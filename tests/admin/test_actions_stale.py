@@ -11,8 +11,8 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, Schedule, Worker
-from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_form_data, get_page_text
+from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one
 
 MakeJob = Callable[..., Job]

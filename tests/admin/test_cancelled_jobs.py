@@ -11,9 +11,9 @@ from django_pgqueue.admin import failures
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.status import MAX_FAILURE_GROUPS
 from django_pgqueue.testing import run_jobs
-from tests.admin.conftest import JOBS
+from tests.admin.factories import create_failure
 from tests.admin.helpers import get_page_html, get_page_text
-from tests.admin.test_failures import FAILURES, GROUPS, create_failure
+from tests.admin.paths import FAILURES, GROUPS, JOBS
 from tests.support.history import get_history_summary
 
 DASHBOARD = "/admin/django_pgqueue/"

@@ -16,8 +16,8 @@ from django_pgqueue.models.payloads import HideSensitiveArguments
 from django_pgqueue.monitoring.arguments import JobValueReader
 from django_pgqueue.operations.enqueue import CannotEnqueue, enqueue_task
 from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
-from tests.admin.conftest import JOBS
-from tests.admin.test_job_list import find
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
 
 MakeJob = Callable[..., Job]
 # Each timed input takes a fraction of a second, and would take over ten if the work were quadratic.
@@ -110,7 +110,7 @@ def test_argument_cannot_break_a_redact_method_that_expects_a_call(
     monkeypatch.setattr(JobAdmin, "redact", redact)
     job = make_job(payload={"args": [], "kwargs": {"body": {"headers": {"kwargs": 1}}}})
     assert superuser_client.get(JOBS).status_code == 200
-    assert find(superuser_client, "headers") == [job.pk]
+    assert search_jobs(superuser_client, "headers") == [job.pk]
 
 
 def test_data_cannot_hide_itself_from_operators() -> None:

@@ -13,8 +13,8 @@ from django.utils import translation
 from django_pgqueue import task
 from django_pgqueue.models import Event, Job
 from django_pgqueue.redaction import REDACTED
-from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import JOBS
 
 
 @task(takes_context=True, unique_key="{order_id}")

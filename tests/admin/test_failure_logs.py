@@ -9,8 +9,8 @@ from django.test import Client
 from django.urls import reverse
 
 from django_pgqueue.models import Failure, Job
-from tests.admin.conftest import JOBS
 from tests.admin.helpers import capture_queries
+from tests.admin.paths import JOBS
 
 FAILURES = "admin:django_pgqueue_failure"
 

@@ -14,25 +14,12 @@ from django.utils import timezone
 
 from django_pgqueue.admin import failures, filters
 from django_pgqueue.models import Event, Failure, Job
+from tests.admin.factories import CONNECTION_ERROR, create_failure
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import FAILURES, GROUPS
 
-FAILURES = "/admin/django_pgqueue/failure/"
-GROUPS = f"{FAILURES}groups/"
 SEND_TASK, PRINT_TASK = "shop.tasks.send_receipt", "shop.tasks.print_label"
-CONNECTION_ERROR = "builtins.ConnectionRefusedError"
 MakeJob = Callable[..., Job]
-
-
-def create_failure(job: Job, exception: str = CONNECTION_ERROR, **fields: Any) -> Failure:
-    """Record that an attempt of the job failed."""
-    defaults = {
-        "generation": 1,
-        "kind": "error",
-        "task": job.task,
-        "exception_class": exception,
-        "message": "no",
-    }
-    return Failure.objects.create(job=job, **{**defaults, **fields})
 
 
 @pytest.fixture

@@ -8,17 +8,9 @@ import pytest
 from django.test import Client
 
 from django_pgqueue.models import Job, Schedule
-from tests.admin.test_queues import QUEUES
-from tests.admin.test_schedules import (
-    SCHEDULES,
-    Staff,
-    build_form_data,
-    clean,
-    create_schedule,
-    get_form_errors,
-    get_schedule_url,
-    unlock,
-)
+from tests.admin.helpers import Staff, get_form_errors
+from tests.admin.paths import QUEUES, SCHEDULES, get_schedule_url
+from tests.admin.schedules import build_form_data, clean, create_schedule, unlock
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("discover_test_tasks")]
 

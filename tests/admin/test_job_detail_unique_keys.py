@@ -10,7 +10,7 @@ from django.test import Client
 
 from django_pgqueue.admin.jobs import search
 from django_pgqueue.models import Job
-from tests.admin.conftest import JOBS
+from tests.admin.paths import JOBS
 
 MakeJob = Callable[..., Job]
 

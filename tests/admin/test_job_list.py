@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import Any
 from uuid import UUID
 
 import pytest
@@ -20,19 +19,12 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring import arguments, counts
 from django_pgqueue.redaction import REDACTED, redact_secrets
 from django_pgqueue.serialization import to_tagged_json
-from tests.admin.conftest import JOBS
+from tests.admin.factories import build_payload
 from tests.admin.helpers import capture_queries, get_form_data, get_page_text, get_row_cells
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
 
 MakeJob = Callable[..., Job]
-
-
-def payload(*args: Any, **kwargs: Any) -> Any:
-    return to_tagged_json({"args": list(args), "kwargs": kwargs})
-
-
-def find(client: Client, term: str, **filters: str) -> list[int]:
-    """Return the IDs of the jobs that a search lists."""
-    return [job.pk for job in client.get(JOBS, {"q": term, **filters}).context["cl"].result_list]
 
 
 def get_tab_counts(client: Client, **filters: str) -> dict[str, str]:
@@ -43,7 +35,7 @@ def get_tab_counts(client: Client, **filters: str) -> dict[str, str]:
 
 @pytest.mark.essential
 def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, make_job: MakeJob) -> None:
-    job = make_job(payload=payload(42, "x" * 500, to=[None], token="hunter2"))
+    job = make_job(payload=build_payload(42, "x" * 500, to=[None], token="hunter2"))
     cell = get_row_cells(superuser_client.get(JOBS), job)["task_summary"].replace("&quot;", '"')
     assert cell.endswith(f'42, "{"x" * 59}…, to=[None], token="{REDACTED}"')
 
@@ -51,7 +43,7 @@ def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, m
 def test_search_finds_arguments_that_are_too_large_to_display(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    make_job(payload=payload("x" * 100_000, "ada@example.com"))
+    make_job(payload=build_payload("x" * 100_000, "ada@example.com"))
     page = superuser_client.get(JOBS, {"q": "ada@example.com"})
     assert [job.payload_text for job in page.context["cl"].result_list] == [None]
     assert "too large to list" in get_page_text(page)
@@ -61,7 +53,7 @@ def test_uuid_decimal_and_date_are_shown_without_type_tags(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     values = [UUID(int=7), Decimal("19.90"), date(2031, 5, 4)]
-    job = make_job("done", payload=payload(*values), result=to_tagged_json(values))
+    job = make_job("done", payload=build_payload(*values), result=to_tagged_json(values))
     for url in (f"{JOBS}?q={values[0]}", f"{JOBS}{job.pk}/change/"):
         text = get_page_text(superuser_client.get(url))
         assert all(str(value) in text for value in values)
@@ -80,28 +72,28 @@ def test_error_messages_require_permission_to_view_failures(
     assert get_row_cells(allowed.get(JOBS), job)["task_summary"].endswith(" Bounce: mailbox full")
     assert "mailbox" not in denied.get(JOBS).content.decode()
     for term in ("bounce: Mailbox", "987654321"):
-        assert (find(allowed, term), find(denied, term)) == ([job.pk], [])
+        assert (search_jobs(allowed, term), search_jobs(denied, term)) == ([job.pk], [])
 
 
 @pytest.mark.slow
 def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, make_job: MakeJob) -> None:
-    job = make_job("failed", payload=payload({"to": ["Ada@example.com"]}, 'C:\\new "Ärger"', order=5))
-    make_job(payload=payload("bob@example.com"))
+    job = make_job("failed", payload=build_payload({"to": ["Ada@example.com"]}, 'C:\\new "Ärger"', order=5))
+    make_job(payload=build_payload("bob@example.com"))
     for term in ("ada@EXAMPLE.com", 'c:\\new "ärger', "order=5"):
-        assert find(superuser_client, term) == [job.pk]
-    assert find(superuser_client, "example.com", state="failed") == [job.pk]
-    assert find(superuser_client, "kwargs") == []
+        assert search_jobs(superuser_client, term) == [job.pk]
+    assert search_jobs(superuser_client, "example.com", state="failed") == [job.pk]
+    assert search_jobs(superuser_client, "kwargs") == []
 
 
 def test_search_matches_every_word_and_quoted_phrase(superuser_client: Client, make_job: MakeJob) -> None:
-    job = make_job("failed", task="shop.send_invoice", payload=payload(42, "Ada Lovelace"))
-    other = make_job(task="shop.send_reminder", payload=payload(421, "Lovelace, Ada"))
+    job = make_job("failed", task="shop.send_invoice", payload=build_payload(42, "Ada Lovelace"))
+    other = make_job(task="shop.send_reminder", payload=build_payload(421, "Lovelace, Ada"))
     Failure.objects.create(job=job, generation=1, kind="error", message="The mailbox is full")
     for term in ("send_invoice ada", "ada 42", "lovelace full mailbox", '"ada lovelace"', "'is full' ada"):
-        assert find(superuser_client, term) == [job.pk]
-    assert find(superuser_client, "ada lovelace") == [other.pk, job.pk]
+        assert search_jobs(superuser_client, term) == [job.pk]
+    assert search_jobs(superuser_client, "ada lovelace") == [other.pk, job.pk]
     for term in ("send_reminder mailbox", '"full mailbox"', '""'):
-        assert find(superuser_client, term) == []
+        assert search_jobs(superuser_client, term) == []
 
 
 @pytest.mark.essential
@@ -109,18 +101,20 @@ def test_searching_for_a_number_finds_exact_job_id_or_argument(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     job = make_job()
-    with_argument = make_job(payload=payload(order=job.pk))
-    make_job(payload=payload(order=job.pk * 10))
-    assert find(superuser_client, str(job.pk)) == [job.pk, with_argument.pk]
-    assert find(superuser_client, f"#{job.pk}") == [job.pk]
+    with_argument = make_job(payload=build_payload(order=job.pk))
+    make_job(payload=build_payload(order=job.pk * 10))
+    assert search_jobs(superuser_client, str(job.pk)) == [job.pk, with_argument.pk]
+    assert search_jobs(superuser_client, f"#{job.pk}") == [job.pk]
 
 
 def test_search_does_not_reveal_redacted_values(
     make_staff_client: Callable[..., Client], make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = make_staff_client("view_job")
-    job = make_job(payload=payload("flu", url="redis://:hunter2@host", options={"password": ["hunter2"]}))
-    assert find(client, "hunter") == []
+    job = make_job(
+        payload=build_payload("flu", url="redis://:hunter2@host", options={"password": ["hunter2"]})
+    )
+    assert search_jobs(client, "hunter") == []
     # Identical queries for a right and a wrong guess rule out a difference in timing.
     right, wrong = (
         [sql.replace(guess, "") for sql in capture_queries(client, f"{JOBS}?q={guess}") if "payload" in sql]
@@ -128,16 +122,16 @@ def test_search_does_not_reveal_redacted_values(
     )
     assert right
     assert right == wrong and "LIKE" not in "".join(right)
-    assert find(client, "flu") == [job.pk]
+    assert search_jobs(client, "flu") == [job.pk]
     monkeypatch.setattr(JobAdmin, "redact", lambda self, value: {**value, "args": []})
-    assert find(client, "flu") == []
+    assert search_jobs(client, "flu") == []
 
 
 def test_select_all_applies_only_to_search_results(
     superuser_client: Client, make_job: MakeJob, run_action: Callable[..., list[str]]
 ) -> None:
-    job = make_job(payload=payload("ada"))
-    make_job(payload=payload(password="ada"))
+    job = make_job(payload=build_payload("ada"))
+    make_job(payload=build_payload(password="ada"))
     run_action(superuser_client, "cancel_jobs", job, across=True, query="?q=ada", post="yes")
     assert Job.objects.get(state="cancelled") == job
 
@@ -147,14 +141,14 @@ def test_search_finds_all_matches_when_split_across_several_queries(
 ) -> None:
     monkeypatch.setattr(search, "MAX_ROWS_PER_STATEMENT", 3)
     monkeypatch.setattr(arguments, "BATCH_SIZE", 2)
-    ids = [make_job("failed", payload=payload("ada")).pk for _ in range(8)]
-    assert find(superuser_client, "ada", state="failed") == ids[::-1]
+    ids = [make_job("failed", payload=build_payload("ada")).pk for _ in range(8)]
+    assert search_jobs(superuser_client, "ada", state="failed") == ids[::-1]
 
 
 def test_timed_out_search_offers_a_link_to_continue(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, new = make_job(payload=payload("ada")), make_job(payload=payload("ada"))
+    old, new = make_job(payload=build_payload("ada")), make_job(payload=build_payload("ada"))
     with monkeypatch.context() as patch:
         patch.setattr(search, "monotonic", iter([0, 3600]).__next__)
         page = superuser_client.get(JOBS, {"q": "ada"})
@@ -200,18 +194,18 @@ def test_jobs_are_sorted_by_the_duration_that_is_shown(superuser_client: Client,
         for state, hours in (("done", 2), ("running", 3), ("failed", 1), ("cancelled", 9))
     )
     for term in ("", "shop"):
-        assert find(superuser_client, term, o="6") == [running, done, failed, cancelled]
+        assert search_jobs(superuser_client, term, o="6") == [running, done, failed, cancelled]
 
 
 @pytest.mark.parametrize("select_across", ["0", "1"])
 def test_action_applies_to_confirmed_search_results_without_searching_again(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, select_across: str
 ) -> None:
-    ids = [make_job(payload=payload("ada")).pk for _ in range(2)]
+    ids = [make_job(payload=build_payload("ada")).pk for _ in range(2)]
     selection = {"action": "cancel_jobs", "index": 0, "_selected_action": ids, "select_across": select_across}
     confirmation = superuser_client.post(f"{JOBS}?q=ada", selection)
     assert "Cancel 2 jobs?" in get_page_text(confirmation)
-    make_job(payload=payload("ada"))
+    make_job(payload=build_payload("ada"))
     monkeypatch.delattr(search.JobSearch, "run")
     superuser_client.post(f"{JOBS}?q=ada", get_form_data(confirmation))
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids

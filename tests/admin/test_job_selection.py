@@ -5,13 +5,12 @@ from collections.abc import Callable
 from datetime import date, timedelta
 from decimal import Decimal
 from html import unescape
-from io import StringIO
 from typing import Any
 from uuid import UUID
 
 import pytest
 from django.contrib import admin
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -21,9 +20,11 @@ from django_pgqueue.admin import JobAdmin, failures
 from django_pgqueue.admin.jobs import job_list
 from django_pgqueue.models import Failure, Job, Schedule
 from django_pgqueue.redaction import REDACTED
-from tests.admin.conftest import JOBS
+from tests.admin.factories import build_payload
 from tests.admin.helpers import get_data_queries, get_form_data, get_page_text
-from tests.admin.test_job_list import find, payload
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
+from tests.support.commands import run_jobs_command
 
 pytestmark = pytest.mark.django_db
 
@@ -43,16 +44,10 @@ def login(user: str, password: str) -> None: ...
 def login_by_keyword(user: str, *, password: str) -> None: ...
 
 
-def run_command(*args: str) -> tuple[str, str]:
-    out, err = StringIO(), StringIO()
-    call_command("pgqueue", "jobs", *args, stdout=out, stderr=err)
-    return out.getvalue(), err.getvalue()
-
-
 def find_in_both(client: Client, *terms: str) -> list[int]:
     """Return the IDs that the admin finds, after checking that the command finds the same."""
-    ids = find(client, " ".join(terms))
-    output, _ = run_command("list", "--json", *(f"--where={term}" for term in terms))
+    ids = search_jobs(client, " ".join(terms))
+    output, _ = run_jobs_command("list", "--json", *(f"--where={term}" for term in terms))
     assert [job["id"] for job in json.loads(output)] == ids
     return ids
 
@@ -66,7 +61,7 @@ def select_all(client: Client, query: str, action: str = "cancel_jobs", **data: 
 def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -> None:
     values = [4, "4", 42, 4.5, 1, True, None, "Ada L", "ada", "a=b", UUID(int=10), Decimal("19.90"), [4]]
     values += [date(2031, 5, 4), "", "Zoë", "https://a/?b=c"]
-    ids = [make_job(task=export.module_path, payload=payload(value)).pk for value in values]
+    ids = [make_job(task=export.module_path, payload=build_payload(value)).pk for value in values]
     expected = {
         "4": [1, 0],
         '"4"': [1],
@@ -90,22 +85,22 @@ def test_value_must_match_exactly(superuser_client: Client, make_job: MakeJob) -
     }
     for text, places in expected.items():
         assert find_in_both(superuser_client, f"customer_id={text}") == [ids[i] for i in places], text
-    assert find(superuser_client, "https://a/?b=") == [ids[16]]
+    assert search_jobs(superuser_client, "https://a/?b=") == [ids[16]]
     for term in ("customer_id = 4", "customer_id =4", "customer_id= 4"):
         assert find_in_both(superuser_client, term) == [ids[1], ids[0]], term
-    assert find(superuser_client, "customer_id=4, export") == [ids[1], ids[0]]
+    assert search_jobs(superuser_client, "customer_id=4, export") == [ids[1], ids[0]]
 
 
 @pytest.mark.slow
 def test_filter_matches_only_an_argument_or_header_of_that_name(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    keyword = make_job(payload=payload(customer_id=4, note="x"))
+    keyword = make_job(payload=build_payload(customer_id=4, note="x"))
     header = make_job(headers={"customer_id": 4})
-    make_job(payload=payload(other_customer_id=4, customer_id=42, nested={"customer_id": 4}))
+    make_job(payload=build_payload(other_customer_id=4, customer_id=42, nested={"customer_id": 4}))
     failed = make_job("failed", unique_key="customer_id=4")
     Failure.objects.create(job=failed, generation=1, kind="error", message="No customer_id=4")
-    assert find(superuser_client, '"customer_id=4"') == [failed.pk, keyword.pk]
+    assert search_jobs(superuser_client, '"customer_id=4"') == [failed.pk, keyword.pk]
     make_job(headers={"external_id": "customer_id=4"})
     assert find_in_both(superuser_client, "customer_id=4") == [header.pk, keyword.pk]
     assert find_in_both(superuser_client, "customer_id=4", "note=x") == [keyword.pk]
@@ -113,14 +108,14 @@ def test_filter_matches_only_an_argument_or_header_of_that_name(
 
 
 def test_positional_secret_is_redacted_everywhere(superuser_client: Client, make_job: MakeJob) -> None:
-    call = payload("ada", "hunter2")
+    call = build_payload("ada", "hunter2")
     stored = {**call, "on_failure": {"task": login.module_path, "payload": call}}
     job = make_job(task=login.module_path, payload=stored)
     schedule = Schedule.objects.create(name="s", task=login.module_path, rule="0 3 * * *", arguments=call)
     urls = (JOBS, f"{JOBS}{job.pk}/change/", f"{JOBS}{job.pk}/download/payload/")
     texts = [superuser_client.get(url).content.decode() for url in urls]
     assert f'user="ada", password="{REDACTED}"' in unescape(texts[0])
-    texts += [select_all(superuser_client, "").content.decode(), run_command("list", "--payload")[0]]
+    texts += [select_all(superuser_client, "").content.decode(), run_jobs_command("list", "--payload")[0]]
     texts.append(_get_schedule_arguments(schedule))
     assert all(REDACTED in text and "hunter2" not in text for text in texts)
 
@@ -134,8 +129,8 @@ def _get_schedule_arguments(schedule: Schedule) -> str:
 def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: MakeJob) -> None:
     url = "https://a/?token=hunter2"
     headers = {"token": "hunter2", "external_id": url}
-    job = make_job(task=login.module_path, payload=payload(url, "hunter2"), headers=headers)
-    make_job(payload={**payload("hunter2", body="hunter2"), "sensitive": [0, "body"]})
+    job = make_job(task=login.module_path, payload=build_payload(url, "hunter2"), headers=headers)
+    make_job(payload={**build_payload("hunter2", body="hunter2"), "sensitive": [0, "body"]})
     for secret in ("hunter2", REDACTED):
         guess = url.replace("hunter2", secret)
         for term in (
@@ -143,7 +138,7 @@ def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: 
             f"user={guess}",
             f"external_id={guess}",
         ):
-            assert find(superuser_client, term) == []
+            assert search_jobs(superuser_client, term) == []
             text = get_page_text(superuser_client.get(JOBS, {"q": term}))
             assert "left out" not in text
             if term == "body=hunter2":  # Only the job says that this argument is sensitive.
@@ -151,11 +146,11 @@ def test_no_filter_matches_a_redacted_value(superuser_client: Client, make_job: 
                 continue
             assert "Redacted values cannot be searched" in text
             with pytest.raises(CommandError, match="its value is redacted"):
-                run_command("delete", "--where", term)
-        assert find(superuser_client, secret) == find(superuser_client, guess) == []
+                run_jobs_command("delete", "--where", term)
+        assert search_jobs(superuser_client, secret) == search_jobs(superuser_client, guess) == []
     with pytest.raises(CommandError, match="No job"):
-        run_command("explain", url)
-    assert "hunter2" not in run_command("explain", str(job.pk))[0]
+        run_jobs_command("explain", url)
+    assert "hunter2" not in run_jobs_command("explain", str(job.pk))[0]
 
 
 def test_no_filter_matches_a_value_that_the_project_redacts(
@@ -167,33 +162,38 @@ def test_no_filter_matches_a_value_that_the_project_redacts(
         return value
 
     monkeypatch.setattr(JobAdmin, "redact", redact)
-    call = payload(4, "flu") | {"on_failure": {"payload": payload(note="flu")}}
+    call = build_payload(4, "flu") | {"on_failure": {"payload": build_payload(note="flu")}}
     job = make_job(task=export.module_path, payload=call, headers={"external_id": "flu"})
     assert "flu" not in superuser_client.get(f"{JOBS}{job.pk}/download/payload/").text
     for term in ("flu", "note=flu", "note=xxx", "external_id=flu", "external_id=xxx"):
-        assert find(superuser_client, term) == []
+        assert search_jobs(superuser_client, term) == []
     assert "flu" not in get_page_text(select_all(superuser_client, ""))
 
 
 def test_operator_is_warned_about_arguments_without_names(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    make_job(task="gone.tasks.export", payload=payload(4))
-    make_job(task="gone.tasks.export", payload=payload(42))
-    make_job(task=export.module_path, payload=payload(4))
+    make_job(task="gone.tasks.export", payload=build_payload(4))
+    make_job(task="gone.tasks.export", payload=build_payload(42))
+    make_job(task=export.module_path, payload=build_payload(4))
     for page in (
         superuser_client.get(f"{JOBS}?q=customer_id=4"),
         select_all(superuser_client, "?q=customer_id=4"),
     ):
         assert "1 job is left out" in get_page_text(page)
-    assert "Left out 1 job of gone.tasks.export" in run_command("cancel", "--where", "customer_id=4")[1]
+    assert "Left out 1 job of gone.tasks.export" in run_jobs_command("cancel", "--where", "customer_id=4")[1]
     assert Job.objects.get(state="cancelled").task == export.module_path
 
 
 def test_command_applies_its_limit_to_the_matching_jobs(make_job: MakeJob) -> None:
-    ids = [make_job(task=export.module_path, payload=payload(number)).pk for number in (42, 4, 4, 4, 45)]
-    assert "Would apply cancel to 3 jobs" in run_command("cancel", "--where", "customer_id=4", "--dry-run")[0]
-    run_command("cancel", "--where", "customer_id=4", "--limit", "2")
+    ids = [
+        make_job(task=export.module_path, payload=build_payload(number)).pk for number in (42, 4, 4, 4, 45)
+    ]
+    assert (
+        "Would apply cancel to 3 jobs"
+        in run_jobs_command("cancel", "--where", "customer_id=4", "--dry-run")[0]
+    )
+    run_jobs_command("cancel", "--where", "customer_id=4", "--limit", "2")
     assert sorted(Job.objects.filter(state="cancelled").values_list("pk", flat=True)) == ids[1:3]
 
 
@@ -206,8 +206,8 @@ def test_confirmation_shows_filter_counts_and_samples(
 ) -> None:
     state = STATE_BY_ACTION.get(action, "ready")
     for number in (4, 4, 4, 4, 4, 4, 42):
-        make_job(state, task=export.module_path, payload=payload(number))
-    make_job(state, payload=payload(customer_id=4))
+        make_job(state, task=export.module_path, payload=build_payload(number))
+    make_job(state, payload=build_payload(customer_id=4))
     with CaptureQueriesContext(connection) as queries:
         text = get_page_text(select_all(superuser_client, f"?state={state}&q=customer_id=4", action))
     assert f"The argument or header customer_id is exactly 4 State: {state}" in text
@@ -220,7 +220,7 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(3):
-        job = make_job("failed", task=export.module_path, payload=payload(4))
+        job = make_job("failed", task=export.module_path, payload=build_payload(4))
         Failure.objects.create(job=job, task=job.task, generation=1, kind="error", exception_class="E")
     url = f"/admin/django_pgqueue/failure/groups/retry/?task={job.task}&exception_class=E&kind=error"
     text = get_page_text(superuser_client.post(url))
@@ -244,7 +244,9 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
 def test_select_all_is_refused_if_the_list_is_incomplete(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, query: str, limit: Any
 ) -> None:
-    jobs = [make_job(payload=payload(customer_id=4), headers={"external_id": "evt-1"}) for _ in range(5)]
+    jobs = [
+        make_job(payload=build_payload(customer_id=4), headers={"external_id": "evt-1"}) for _ in range(5)
+    ]
     query = query.format(newest=jobs[-1].pk)
     monkeypatch.setattr("django_pgqueue.monitoring.counts.MAX_COUNT", 2)
     if limit:
@@ -277,7 +279,8 @@ def test_confirmation_of_ticked_rows_says_that_the_search_is_incomplete(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     ids: Any = [
-        make_job(STATE_BY_ACTION.get(action, "ready"), payload=payload(customer_id=4)).pk for _ in range(3)
+        make_job(STATE_BY_ACTION.get(action, "ready"), payload=build_payload(customer_id=4)).pk
+        for _ in range(3)
     ]
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(0))
     page = select_all(
@@ -311,10 +314,10 @@ def test_positional_secret_stays_hidden_after_the_signature_has_changed(
 ) -> None:
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], "TASK_MODULES": [__name__]}}}
-    job = make_job(task=path, payload=payload("ada", "hunter2", removed=1))
+    job = make_job(task=path, payload=build_payload("ada", "hunter2", removed=1))
     texts = [superuser_client.get(JOBS + page).content.decode() for page in ("", f"{job.pk}/change/")]
     assert all(REDACTED in text and "hunter2" not in text for text in texts)
-    assert find(superuser_client, "hunter2") == []
+    assert search_jobs(superuser_client, "hunter2") == []
     for guess in ("ada", "hunter2", "wrong"):
         assert "1 job is left out" in get_page_text(superuser_client.get(JOBS, {"q": f"user={guess}"}))
 

@@ -17,8 +17,8 @@ from django.utils import timezone
 from django_pgqueue import operations
 from django_pgqueue.models import Job
 from tests.admin.helpers import get_form_data
+from tests.admin.paths import QUEUES
 
-QUEUES = "/admin/django_pgqueue/queue/"
 Staff = Callable[..., Client]
 
 

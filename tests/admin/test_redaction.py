@@ -12,9 +12,9 @@ from django.urls import reverse
 
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
-from tests.admin.conftest import JOBS
-from tests.admin.test_job_list import find
-from tests.admin.test_job_selection import run_command
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
+from tests.support.commands import run_jobs_command
 
 SECRET_NAMES = """
 password passwd db_pass userPassword PASSWORDS pwd passphrase api_key apiKey X-API-Key APIKey apikey
@@ -99,13 +99,17 @@ def test_secret_in_url_key_is_neither_shown_nor_matched(superuser_client: Client
     for column in ("payload", "headers", "result"):
         urls.append(reverse("admin:django_pgqueue_job_download", args=[job.pk, column]))
     texts = [superuser_client.get(url).text for url in urls]
-    for text in (*texts, run_command("list", "--payload")[0], run_command("list", "--payload", "--json")[0]):
+    for text in (
+        *texts,
+        run_jobs_command("list", "--payload")[0],
+        run_jobs_command("list", "--payload", "--json")[0],
+    ):
         assert "hunter" not in text and "first" in text and "second" in text
     assert "hunter" not in superuser_client.get(JOBS).text
-    assert find(superuser_client, "second") == [job.pk]
-    assert find(superuser_client, "hunter2") == []
+    assert search_jobs(superuser_client, "second") == [job.pk]
+    assert search_jobs(superuser_client, "hunter2") == []
     with pytest.raises(CommandError, match="redacted"):
-        run_command("list", f"--where=hooks={json.dumps(hooks)}")
+        run_jobs_command("list", f"--where=hooks={json.dumps(hooks)}")
 
 
 @pytest.mark.slow

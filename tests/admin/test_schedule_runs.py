@@ -7,9 +7,10 @@ from django.test import Client
 
 from django_pgqueue import operations
 from django_pgqueue.models import ScheduleRun
-from tests.admin.helpers import capture_queries, get_page_text
-from tests.admin.test_schedules import SCHEDULES, Staff, create_schedule, get_schedule_url
-from tests.operations.test_schedule_runs import MARCH, finish
+from tests.admin.helpers import Staff, capture_queries, get_page_text
+from tests.admin.paths import SCHEDULES, get_schedule_url
+from tests.admin.schedules import create_schedule
+from tests.support.schedules import MARCH, finish
 
 pytestmark = pytest.mark.django_db
 

@@ -6,7 +6,6 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
-from html import unescape
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -16,54 +15,17 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.test import Client
 
-from django_pgqueue import task
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule
 from testproject import shop
-from tests.admin.helpers import capture_queries, get_form_data, get_page_text
+from tests.admin.helpers import Staff, capture_queries, get_form_errors, get_page_text
+from tests.admin.paths import SCHEDULES, get_schedule_url
+from tests.admin.schedules import build_form_data, clean, create_schedule, unlock
 
-SCHEDULES = "/admin/django_pgqueue/schedule/"
 XSS_PAYLOAD = '"><script>alert(7)</script>'
-Staff = Callable[..., Client]
 PERMISSIONS = ("view_schedule", "add_schedule", "change_schedule", "delete_schedule", "run_schedule")
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("discover_test_tasks")]
-
-
-@task
-def clean(days: int = 30, password: str = "") -> None: ...
-
-
-@task(sensitive_arguments=["phrase"])
-def unlock(vault: str, phrase: str) -> None: ...
-
-
-def create_schedule(name: str = "nightly", **columns: Any) -> Schedule:
-    data = {"name": name, "task": f"{__name__}.clean", "rule": "0 3 * * *", "time_zone": "Europe/Berlin"}
-    return Schedule.objects.create(**{**data, **columns})
-
-
-def get_schedule_url(schedule: Schedule, view: str = "change") -> str:
-    return f"{SCHEDULES}{schedule.pk}/{view}/"
-
-
-def build_form_data(client: Client, url: str, **changes: str | None) -> dict[str, str]:
-    """Return the form's POST data with `changes` applied. A value of None clears a checkbox."""
-    response = client.get(url)
-    form = response.context["adminform"].form
-    chosen = {name: str(form[name].value()) for name in ("catch_up", "overlap") if name in form.fields}
-    if "arguments" in form.fields:
-        chosen["arguments"] = form["arguments"].value()
-    data = {name: unescape(value) for name, value in get_form_data(response).items()} | chosen | changes
-    return {name: value for name, value in data.items() if value is not None}
-
-
-def get_form_errors(response: Any) -> dict[str, list[str]]:
-    assert response.status_code == 200
-    return {
-        name: [str(each) for each in found]
-        for name, found in response.context["adminform"].form.errors.items()
-    }
 
 
 def get_messages(response: Any) -> list[str]:
@@ -109,7 +71,7 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
         client,
         f"{SCHEDULES}add/",
         name="weekly",
-        task=f"{__name__}.clean",
+        task=clean.module_path,
         rule=" 0  4 * * SUN ",
         arguments='{"kwargs": {"days": 7}}',
     )
@@ -131,8 +93,8 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
         ({"arguments": '{"days": 7}'}, "arguments", "Write the arguments as"),
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
         ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),
-        ({"task": "tests.admin.test_schedules.gone"}, "__all__", "has not discovered such a task"),
-        ({"task": "tests.admin.test_schedules.cleen"}, "__all__", "Did you mean"),
+        ({"task": "tests.admin.schedules.gone"}, "__all__", "has not discovered such a task"),
+        ({"task": "tests.admin.schedules.cleen"}, "__all__", "Did you mean"),
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],
 )

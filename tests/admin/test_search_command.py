@@ -1,10 +1,7 @@
 """Tests for the command that the job list shows after an incomplete `name=value` search."""
 
-import re
-import subprocess
 from collections.abc import Callable
 from datetime import timedelta
-from html import unescape
 from typing import Any
 
 import pytest
@@ -13,27 +10,18 @@ from django.test import Client
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.jobs import search
 from django_pgqueue.models import Job
-from tests.admin.conftest import JOBS
-from tests.admin.test_job_list import payload
-from tests.admin.test_job_selection import run_command
+from tests.admin.factories import build_payload
+from tests.admin.paths import JOBS
+from tests.admin.search import BROADER, run_shown_command
 
 pytestmark = pytest.mark.django_db
 MakeJob = Callable[..., Job]
-BROADER = "may list more jobs"
 
 
 @pytest.fixture(autouse=True)
 def stop_after_one_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))
     monkeypatch.setattr(search, "monotonic", iter(range(0, 10**6, 3600)).__next__)
-
-
-def run_shown_command(response: Any) -> list[int]:
-    """Let a shell split the page's command, run the command, and return the IDs that it lists."""
-    (arguments,) = re.findall(r">manage.py pgqueue jobs (.*?)</pre>", response.text, re.DOTALL)
-    words = subprocess.check_output(["sh", "-c", rf"printf '%s\0' {unescape(arguments)}"], text=True)
-    output, _ = run_command(*words.split("\0")[:-1])
-    return [int(line.split()[0]) for line in output.splitlines()[1:]]
 
 
 @pytest.mark.parametrize(
@@ -47,7 +35,7 @@ def run_shown_command(response: Any) -> list[int]:
 def test_command_finds_the_job_that_the_search_did_not_reach(
     term: str, kwargs: dict[str, Any], superuser_client: Client, make_job: MakeJob
 ) -> None:
-    old, _new = make_job(payload=payload(**kwargs)), make_job()
+    old, _new = make_job(payload=build_payload(**kwargs)), make_job()
     page = superuser_client.get(JOBS, {"q": term})
     assert page.context["cl"].result_list == []
     assert run_shown_command(page) == [old.pk]
@@ -55,10 +43,15 @@ def test_command_finds_the_job_that_the_search_did_not_reach(
 
 @pytest.mark.parametrize("state", ["ready", "unfinished"])
 def test_command_keeps_the_filters(state: str, superuser_client: Client, make_job: MakeJob) -> None:
-    columns = {"payload": payload(a=1), "queue": "bulk mail", "task": "shop.t", "headers": {"parent_job": 7}}
+    columns = {
+        "payload": build_payload(a=1),
+        "queue": "bulk mail",
+        "task": "shop.t",
+        "headers": {"parent_job": 7},
+    }
     job = make_job(**columns)
     make_job("failed", **columns)
-    for difference in ({"queue": "b"}, {"task": "b"}, {"headers": None}, {"payload": payload(a=2)}):
+    for difference in ({"queue": "b"}, {"task": "b"}, {"headers": None}, {"payload": build_payload(a=2)}):
         make_job(**columns | difference)
     query = {"q": "a=1", "state": state, "queue": "bulk mail", "task": "shop.t", "parent": "7", "worker": ""}
     page = superuser_client.get(JOBS, query)
@@ -69,7 +62,7 @@ def test_command_keeps_the_filters(state: str, superuser_client: Client, make_jo
 def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
     query: dict[str, Any], superuser_client: Client
 ) -> None:
-    Job.objects.bulk_create(Job(task="t", queue="a,b", payload=payload(a=1)) for _ in range(60))
+    Job.objects.bulk_create(Job(task="t", queue="a,b", payload=build_payload(a=1)) for _ in range(60))
     page = superuser_client.get(JOBS, {"q": "a=1", **query})
     assert len(run_shown_command(page)) == 60
     assert (BROADER in page.text) == bool(query)
@@ -78,7 +71,7 @@ def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
 def test_command_lists_all_matches_although_the_search_found_none(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    Job.objects.bulk_create(Job(task="t", payload=payload(a=1)) for _ in range(60))
+    Job.objects.bulk_create(Job(task="t", payload=build_payload(a=1)) for _ in range(60))
     make_job()
     assert len(run_shown_command(superuser_client.get(JOBS, {"q": "a=1"}))) == 60
 

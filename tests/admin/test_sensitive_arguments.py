@@ -12,9 +12,9 @@ from django_pgqueue.admin.jobs import job_list
 from django_pgqueue.models import Job
 from django_pgqueue.models.payloads import HideSensitiveArguments
 from django_pgqueue.redaction import REDACTED, hide_sensitive_arguments
-from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_page_text, get_row_cells
-from tests.admin.test_job_list import find
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
 
 MakeJob = Callable[..., Job]
 LARGE = "hunter2 " * 200_000
@@ -41,8 +41,8 @@ def test_pages_and_search_reveal_only_the_other_arguments(
         page = superuser_client.get(url).content.decode()
         assert "hunter2" not in page
         assert all(text in page for text in ("grace", "ada@example.com", REDACTED))
-    assert find(superuser_client, "hunter2") == []
-    assert find(superuser_client, "grace ada@example.com") == [job.pk]
+    assert search_jobs(superuser_client, "hunter2") == []
+    assert search_jobs(superuser_client, "grace ada@example.com") == [job.pk]
 
 
 def test_list_stops_reading_large_payloads_at_its_time_limit(
@@ -82,7 +82,11 @@ def test_task_path_with_a_prefix_is_displayed_and_filtered(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
     job, _other = make_job(task="other:shop.tasks.send"), make_job(task="shop.tasks.send")
-    assert find(superuser_client, "", task=job.task) == find(superuser_client, job.task) == [job.pk]
+    assert (
+        search_jobs(superuser_client, "", task=job.task)
+        == search_jobs(superuser_client, job.task)
+        == [job.pk]
+    )
     assert f"send #{job.pk}" in get_page_text(superuser_client.get(f"{JOBS}{job.pk}/change/"))
 
 

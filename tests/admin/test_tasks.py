@@ -12,8 +12,8 @@ from django.utils import timezone
 from django_pgqueue.admin.tasks import COLUMNS
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.tasks import SORT_KEYS
+from tests.admin.factories import fill_tables
 from tests.admin.helpers import get_page_text, get_row_cells
-from tests.admin.test_speed import fill_tables
 from tests.support.task_stats import BUSY, SLOW, record_attempts, record_slow_deploy
 
 APP = "/admin/django_pgqueue/"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.project.docs.test_pages import build_site
+from tests.project.docs.html_site import build_site
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser

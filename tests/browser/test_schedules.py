@@ -9,7 +9,8 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, Schedule
-from tests.admin.test_schedules import SCHEDULES, create_schedule, get_schedule_url
+from tests.admin.paths import SCHEDULES, get_schedule_url
+from tests.admin.schedules import create_schedule
 
 from .checker import PageChecker
 

@@ -9,7 +9,7 @@ from django.db import connections
 
 from django_pgqueue.models import Job, LimitState, Queue, Schedule, Worker
 from django_pgqueue.testing import run_jobs
-from tests.admin.test_search_command import BROADER, run_shown_command
+from tests.admin.search import BROADER, run_shown_command
 
 from .shards import ALIASES, build_tasks_setting, echo, fail, shard
 

@@ -12,9 +12,9 @@ from django.test import Client
 
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
-from tests.admin.conftest import JOBS
 from tests.admin.helpers import get_page_html
-from tests.admin.test_job_list import find
+from tests.admin.paths import JOBS
+from tests.admin.search import search_jobs
 from tests.mail.smtp_server import MailServer
 from tests.support.harness import ProcessHarness
 from tests.support.logs import get_log_without_email_errors
@@ -97,8 +97,8 @@ def test_no_page_search_or_command_reveals_a_reset_link(
     log = get_log_without_email_errors(caplog)
     for text in (*map(get_page_html, responses), output.getvalue(), log):
         assert not any(secret in text for secret in (token, "grace@example.com", "Password reset on"))
-    assert find(viewer, token) == find(viewer, "grace@example.com") == []
-    assert find(viewer, "send_email") == [job_id]
+    assert search_jobs(viewer, token) == search_jobs(viewer, "grace@example.com") == []
+    assert search_jobs(viewer, "send_email") == [job_id]
 
 
 @pytest.mark.nightly

@@ -11,7 +11,7 @@ from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import call_command, execute_from_command_line
+from django.core.management import execute_from_command_line
 from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
@@ -21,22 +21,12 @@ from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring.health import PROBLEM_TITLES
 from tests.project.docs.blocks import ROOT
+from tests.support.commands import run_health
 from tests.support.concurrency import session
 from tests.support.jobs import new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 MONITORING_PAGE = (ROOT / "docs/howto/monitoring.md").read_text()
-
-
-def run_health(*args: str, timeout: str = "60") -> tuple[int, str]:
-    """Return the exit status and output line. The long timeout allows for a loaded machine."""
-    out, code = StringIO(), 0
-    try:
-        call_command("pgqueue", "health", *args, "--timeout", timeout, stdout=out)
-    except SystemExit as error:
-        code = int(error.code or 0)
-    (line,) = out.getvalue().splitlines()
-    return code, line
 
 
 def create_due_job(queue: str, **age: int) -> None:

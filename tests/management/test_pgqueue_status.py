@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from datetime import datetime, timedelta
-from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -18,17 +17,12 @@ from django_pgqueue.management.subcommands.status import build_report_sections, 
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.health import OldestDatabaseSnapshot
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.support.commands import run_status
 from tests.support.jobs import new_job, new_jobs
 from tests.support.task_stats import get_histogram_bucket_index
 
 pytestmark = pytest.mark.django_db(transaction=True)
 MINUTE = timedelta(minutes=1)
-
-
-def run_status(*args: str) -> str:
-    out = StringIO()
-    call_command("pgqueue", "status", *args, "--timeout", "60", stdout=out)
-    return out.getvalue()
 
 
 def get_cells(text: str, *prefix: str) -> list[str]:

@@ -12,7 +12,7 @@ from django_pgqueue.models import Job, JobStats, LimitState, Prerequisite
 from django_pgqueue.monitoring.stalls import MAX_SCANNED_BLOCKED_JOBS
 from tests.support.jobs import new_jobs
 
-from .test_overview import add_job, add_worker
+from .overview import add_job, add_worker
 
 pytestmark = pytest.mark.django_db
 HOURS = timedelta(hours=6)

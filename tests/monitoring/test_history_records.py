@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tests.admin.test_speed import count_buffers
+from tests.support.buffers import count_buffers
 from tests.support.history import load_job_history
 from tests.support.jobs import new_job
 

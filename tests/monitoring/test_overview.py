@@ -12,29 +12,15 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_without_jit
 from django_pgqueue.db.sql import fetch_all
-from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule
 from django_pgqueue.monitoring.health import Severity
 from django_pgqueue.monitoring.overview import fetch_recently_reclaimed_jobs
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
+from tests.monitoring.overview import add_job, add_worker, problem_kinds
 from tests.support.task_stats import get_histogram_bucket_index
 
 pytestmark = pytest.mark.django_db
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
-
-
-def add_worker(name: str = "w", *, ago: timedelta = SECOND, **columns: Any) -> None:
-    fields = {"host": "h", "pid": 1, "concurrency": 4, "queues": ["*"], **columns}
-    Worker.objects.create(id=name, seen_at=Now() - ago, **fields)
-
-
-def add_job(*, ago: timedelta = timedelta(0), **columns: Any) -> Job:
-    return Job.objects.create(
-        **{"task": "t", "queue": "q", "enqueued_at": Now() - ago, "run_after": Now() - ago, **columns}
-    )
-
-
-def problem_kinds() -> list[str]:
-    return [problem.kind for problem in operations.overview().problems]
 
 
 def get_queue_overview(name: str) -> Any:

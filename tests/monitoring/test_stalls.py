@@ -18,12 +18,11 @@ from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.policies.limits import unblock_jobs
-from tests.management.test_pgqueue_health import run_health
-from tests.management.test_pgqueue_status import run_status
-from tests.monitoring.test_overview import add_worker, problem_kinds
-from tests.policies.test_schedules import create_schedule, run_scheduler
+from tests.monitoring.overview import add_worker, problem_kinds
 from tests.project.docs.blocks import ROOT
+from tests.support.commands import run_health, run_status
 from tests.support.jobs import claim_one, new_job, new_jobs
+from tests.support.schedules import create_schedule, run_scheduler
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db

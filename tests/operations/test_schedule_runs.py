@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
-from django.db.models import F
 from django.db.models.functions import Now
 
 from django_pgqueue import JobContext, operations, task
@@ -19,12 +18,11 @@ from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job, Schedule, ScheduleRun
 from django_pgqueue.policies.schedules import MAX_RUNS, MAX_SKIPPED_RUNS
 from testproject.lab.queue_invariants import find_violations
-from tests.policies.test_schedules import create_schedule, now, occurrence_of, only, run_scheduler
+from tests.support.schedules import MARCH, create_schedule, finish, now, occurrence_of, only, run_scheduler
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SECOND = timedelta(seconds=1)
-MARCH = datetime(2026, 3, 1, 2, tzinfo=UTC)
 
 
 @task(takes_context=True, unique_key="latest", on_duplicate="replace")
@@ -34,12 +32,6 @@ def latest(context: JobContext) -> None: ...
 def make_due(minutes: int = 0) -> None:
     Schedule.objects.update(next_run_at=Now() - timedelta(minutes=minutes))
     assert run_scheduler() == 1
-
-
-def finish(job_id: Any, state: str, seconds: int) -> None:
-    jobs = Job.objects.filter(pk=job_id)
-    jobs.update(state=state, finished_at=Now() - timedelta(days=100))
-    jobs.update(last_attempted_at=F("finished_at") - seconds * SECOND)
 
 
 def get_results(name: str = "s") -> list[tuple[str, timedelta | None]]:

@@ -13,53 +13,24 @@ import pytest
 from django.db import connection
 from django.utils.module_loading import import_string
 
-from django_pgqueue import JobContext, task
+from django_pgqueue import task
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import MAX_DUE_SCHEDULES, Scheduler
 from django_pgqueue.serialization import MAX_HEADERS_BYTES
 from tests.support.concurrency import session
+from tests.support.schedules import NIGHTLY, create_schedule, nightly, now, occurrence_of, only, run_scheduler
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
-@task
-def nightly(what: str = "all") -> str:
-    return what
-
-
-@task(takes_context=True)
-def occurrence_of(context: JobContext) -> str:
-    assert context.scheduled_for is not None
-    return context.scheduled_for.isoformat()
-
-
-@task(unique_key="only")
-def only() -> None: ...
-
-
 @task(limit="narrow", concurrency=1)
 def narrow() -> None: ...
 
 
-NIGHTLY = nightly.module_path
 laden = nightly.using(headers={"text": "x" * (MAX_HEADERS_BYTES - 50)})
-
-
-def create_schedule(name: str = "s", **columns: Any) -> Schedule:
-    return Schedule.objects.create(**{"name": name, "task": NIGHTLY, "rule": "every minute", **columns})
-
-
-def run_scheduler(**params: Any) -> int:
-    return Scheduler(using="default", **params).run_once()
-
-
-def now() -> datetime:
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT extract(epoch FROM clock_timestamp())::float")
-        return datetime.fromtimestamp(cursor.fetchone()[0], UTC)
 
 
 def occurrences() -> list[datetime]:

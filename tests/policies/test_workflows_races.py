@@ -18,7 +18,7 @@ from tests.support.concurrency import session
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
-from .test_workflows import add, fail, states
+from .workflow_steps import add, fail, states
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

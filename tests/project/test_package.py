@@ -2,7 +2,6 @@
 
 import importlib
 import inspect
-import os
 import pkgutil
 import subprocess
 import sys
@@ -13,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import django_pgqueue
+from tests.support.interpreter import ROOT, run_python
 
-ROOT = Path(__file__).resolve().parents[2]
 LOCALE = "django_pgqueue/locale/de/LC_MESSAGES"
 
 
@@ -22,18 +21,6 @@ def submodules() -> list[str]:
     """Return the names of all modules in the package, except `__main__` modules."""
     found = pkgutil.walk_packages(django_pgqueue.__path__, "django_pgqueue.")
     return sorted(info.name for info in found if not info.name.endswith("__main__"))
-
-
-def run_python(code: str, **env: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "testproject.settings", **env},
-        capture_output=True,
-        text=True,
-        timeout=100,
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
 
 
 def test_submodule_imports_do_not_shadow_task_decorator() -> None:

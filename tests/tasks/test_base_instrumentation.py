@@ -8,11 +8,11 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 
+from django_pgqueue import task
 from django_pgqueue.compat import Task
 from django_pgqueue.models import Job
 from testproject import MANAGE
 from tests.support.harness import ProcessHarness
-from tests.tasks.test_base import add
 
 pytestmark = pytest.mark.compat
 
@@ -36,6 +36,11 @@ with sentry_sdk.start_span(name="request"):
     succeed.enqueue()
 sentry_sdk.flush()
 """
+
+
+@task
+def add(left: int, right: int) -> int:
+    return left + right
 
 
 @pytest.mark.django_db

@@ -10,7 +10,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import close_old_connections, connections, transaction
 
-from django_pgqueue import Backoff, DoNotRetry, JobContext, Snooze, operations, task
+from django_pgqueue import Backoff, DoNotRetry, JobContext, Rate, Snooze, operations, task
 from testproject import consumer
 from testproject.shop.models import Order
 
@@ -198,3 +198,11 @@ async def cancel_itself_async(context: JobContext, by: str) -> None:
     await sync_to_async(operations.cancel)(context.job_id, by=by)
     context.check()
     log.append("it went on")
+
+
+@task(rate=Rate(2, per=timedelta(minutes=1)))
+def twice_a_minute(number: int = 0) -> None: ...
+
+
+def orders() -> list[str]:
+    return list(Order.objects.order_by("pk").values_list("number", flat=True))

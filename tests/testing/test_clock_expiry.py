@@ -10,8 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Event, Job
 from django_pgqueue.testing import run_jobs
-from tests.testing.tasks import fail_n_times, nothing
-from tests.testing.test_clock_limits import twice_a_minute
+from tests.testing.tasks import fail_n_times, nothing, twice_a_minute
 
 pytestmark = pytest.mark.django_db
 HOUR = timedelta(hours=1)

@@ -10,6 +10,7 @@ from django_pgqueue import Backoff, Rate, task
 from django_pgqueue.constants import State
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.testing import run_jobs
+from tests.testing.tasks import twice_a_minute
 
 pytestmark = pytest.mark.django_db
 MINUTE = timedelta(minutes=1)
@@ -26,10 +27,6 @@ def flaky(number: int) -> int:
     if number == 1 and not Job.objects.filter(attempts=2).exists():
         raise ValueError
     return number
-
-
-@task(rate=Rate(2, per=MINUTE))
-def twice_a_minute(number: int = 0) -> None: ...
 
 
 @task(rate=Rate(1000, burst=3))
@@ -65,9 +62,8 @@ def test_retried_job_runs_before_later_blocked_jobs() -> None:
 def test_rate_limit_unblocks_jobs_as_simulated_time_advances() -> None:
     enqueue(twice_a_minute, 6)
     assert len(run_jobs()) == 1
-    assert (
-        "5 job(s) waiting. The next is blocked by the limit 'tests.testing.test_clock_limits.twice_a_minute'"
-        in str(run_jobs())
+    assert "5 job(s) waiting. The next is blocked by the limit 'tests.testing.tasks.twice_a_minute'" in str(
+        run_jobs()
     )
     assert len(run_jobs(at=MINUTE)) == 2
     assert len(run_jobs(until_idle=True)) == 3

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_pgqueue.testing import assert_enqueued, assert_not_enqueued, enqueued, run_jobs
-from tests.testing.tasks import order
-from tests.testing.test_transactions import orders
+from tests.testing.tasks import order, orders
 
 ROOT = Path(__file__).parents[2]
 

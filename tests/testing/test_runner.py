@@ -19,7 +19,7 @@ from django_pgqueue.testing import Outcome, arun_jobs, run_jobs
 from testproject.shop.models import Order
 from tests.support.jobs import new_job
 from tests.testing import tasks
-from tests.testing.test_transactions import orders
+from tests.testing.tasks import orders
 
 HOUR = timedelta(hours=1)
 

@@ -15,14 +15,11 @@ from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.transactions import emulate_autocommit
 from testproject.shop.models import Order
 from tests.support.jobs import new_job
+from tests.testing.tasks import orders
 
 
 def create_order(number: str) -> None:
     Order.objects.create(number=number, amount=1)
-
-
-def orders() -> list[str]:
-    return list(Order.objects.order_by("pk").values_list("number", flat=True))
 
 
 class EmulateAutocommitTests(TestCase):

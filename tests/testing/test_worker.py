@@ -13,7 +13,7 @@ from django_pgqueue.models import Job, Rejection
 from django_pgqueue.testing.worker import InlineWorker
 from testproject import consumer
 from tests.testing import tasks
-from tests.testing.test_transactions import orders
+from tests.testing.tasks import orders
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop.claimer import JobClaimer
 from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan
 from django_pgqueue.worker.polling import LiveWorkerCounts
-from tests.management.test_worker_options import parse_worker_flags
+from tests.support.commands import parse_worker_flags
 from tests.support.databases import build_database_url
 from tests.support.harness import ProcessHarness
 from tests.support.jobs import new_job, new_jobs

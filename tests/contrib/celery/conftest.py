@@ -4,12 +4,12 @@ Processes take seconds to start, so most tests share a site, and keep their note
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from uuid import uuid4
 
 import pytest
 
-from .harness import Site, create_database, open_site
+from .harness import Site, create_database, open_new_site, open_site
 
 collect_ignore = ["mysite"]
 
@@ -33,12 +33,6 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         with open_site(tmp_path_factory.mktemp("template"), name) as site:
             site.manage("migrate", "--run-syncdb", "--skip-checks")
         yield name
-
-
-@contextmanager
-def open_new_site(folders: pytest.TempPathFactory, template: str, settings: str = "") -> Iterator[Site]:
-    with create_database(template) as name, open_site(folders.mktemp("site"), name, settings) as site:
-        yield site
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from typing import Any
 from uuid import uuid4
 
 import psycopg
+import pytest
 from psycopg.rows import namedtuple_row
 
 from testproject.lab.processes import ROOT, Process, WorkerProcess
@@ -231,3 +232,9 @@ def open_site(folder: Path, database: str, settings: str = "") -> Iterator[Site]
     (folder / "mysite").symlink_to(Path(__file__).parent / "mysite")
     with ExitStack() as cleanup:
         yield Site(folder, build_database_url(database), settings, cleanup)
+
+
+@contextmanager
+def open_new_site(folders: pytest.TempPathFactory, template: str, settings: str = "") -> Iterator[Site]:
+    with create_database(template) as name, open_site(folders.mktemp("site"), name, settings) as site:
+        yield site

@@ -1,41 +1,16 @@
 """Operators see Celery's jobs by name and with readable arguments, and can cancel and retry them."""
 
-from html import unescape
-
 import pytest
 
+from .admin_client import CLIENT_SETUP, JOBS, get_page
 from .harness import Site
 
 pytestmark = pytest.mark.slow
 
-JOBS = "/admin/django_pgqueue/job/"
-HELPERS = """
-    from io import StringIO
-
-    from django.contrib.auth.models import User
-    from django.core.management import call_command
-    from django.test import Client
-
-    browser = Client()
-    browser.force_login(User.objects.get_or_create(username="admin", is_staff=True, is_superuser=True)[0])
-
-    def pgqueue(*arguments):
-        call_command("pgqueue", *arguments, stdout=(output := StringIO()))
-        return output.getvalue()
-"""
-
 
 @pytest.fixture(scope="module", autouse=True)
 def define_helpers(site: Site) -> None:
-    site.run(HELPERS)
-
-
-def get_page(site: Site, url: str) -> str:
-    status, text = site.run(
-        "page = browser.get(url, follow=True); page.status_code, page.content.decode()", url=url
-    )
-    assert status == 200
-    return unescape(text)
+    site.run(CLIENT_SETUP)
 
 
 def describe_everywhere(site: Site, celery_id: str) -> list[str]:

@@ -8,8 +8,8 @@ from urllib.request import urlopen
 
 import pytest
 
+from .admin_client import CLIENT_SETUP, JOBS, get_page
 from .harness import ClientError, Site
-from .test_operations import HELPERS, JOBS, get_page
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,7 @@ def test_retry_counts_like_a_native_retry(new_site: Callable[..., Site], pool: s
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     worker = site.start_worker(f"--pool={pool}", f"--metrics-port={port}", "--interval=0.1", "-v2")
-    site.run(HELPERS)
+    site.run(CLIENT_SETUP)
     site.run("from mysite.retrying import bare, early, late, native, unraised")
     site.run("senders = [native.enqueue, early.delay, late.delay, bare.delay, unraised.delay]")
     site.run(f"for send in senders * {CALLS}: send('a')")
@@ -125,7 +125,7 @@ def test_polling_for_a_chord_is_not_a_failure(new_site: Callable[..., Site]) -> 
 
 
 def test_job_is_shown_as_retried_with_celerys_attempt_number(site: Site, key: str) -> None:
-    site.run(HELPERS)
+    site.run(CLIENT_SETUP)
     site.call("retry_in_transaction.apply_async([key, 2], task_id=key)", key=key)
     ids = [str(job.id) for job in site.wait_for_jobs(key)]
 
@@ -142,7 +142,7 @@ def test_job_is_shown_as_retried_with_celerys_attempt_number(site: Site, key: st
 
 def test_operator_cannot_retry_while_celerys_retry_waits(each_site: Site, key: str) -> None:
     site = each_site
-    site.run(HELPERS)
+    site.run(CLIENT_SETUP)
     site.run("traced.apply_async(['retry'], task_id=key).id", key=key)
     site.wait_for_note(key, "on_retry")
     first, second = site.jobs(key)

@@ -20,8 +20,8 @@ from django_pgqueue.jobs.running.claimed_job import StopReason
 from tests.support.jobs import claim_one, new_job
 from tests.support.leases import build_job_context
 
+from .crashes import SETTINGS, get_result, start_worker, wait_until_idle
 from .harness import Site
-from .test_crashes import SETTINGS, get_result, start_worker, wait_until_idle
 
 APP = Celery(set_as_current=False)
 

@@ -17,15 +17,14 @@ from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Job, Rejection
 from testproject import consumer
-from testproject.lab.scenarios.article_sql import GENERATION_CLAIM, GENERATION_COMPLETE
+from testproject.lab.scenarios.article_sql import GENERATION_COMPLETE
 from testproject.shop.models import Order, Receipt
+from tests.integration.articles.statements import ARTICLES_CLAIM
 from tests.support.concurrency import backend_pid, session
 from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs, only_rejection, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# The article's two statements, adapted to the job table. A consumer in any language could run them.
-ARTICLES_CLAIM = GENERATION_CLAIM.replace("lab_article_job", "django_pgqueue_job")
 ARTICLES_COMPLETION = GENERATION_COMPLETE.replace("lab_article_job", "django_pgqueue_job")
 
 

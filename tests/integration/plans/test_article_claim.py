@@ -5,7 +5,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import JobSelection
-from tests.integration.articles.test_walkthrough import ARTICLES_CLAIM
+from tests.integration.articles.statements import ARTICLES_CLAIM
 from tests.integration.plans.explain import explain
 
 pytestmark = pytest.mark.django_db(transaction=True)

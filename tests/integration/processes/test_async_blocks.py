@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue import operations
 from tests.integration.processes import async_block_tasks
-from tests.integration.processes.test_shutdown_in_blocks import pools, start_worker
+from tests.integration.processes.workers import pools, start_worker
 from tests.support.harness import ProcessHarness
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("audit_table")]

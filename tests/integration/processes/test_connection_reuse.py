@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.worker.attempt.connections import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
-from tests.integration.processes.test_half_open_connections import start_proxied_worker
+from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness
 
 FLAGS = ("--concurrency", "1", "--lease", "60")

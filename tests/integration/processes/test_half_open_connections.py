@@ -11,19 +11,13 @@ import pytest
 
 from testproject.lab.proxy import Proxy
 from testproject.lab.sql_markers import CLAIM, END
+from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness, Worker
 
 ROLES = ("loop", "heartbeat", "maintenance")
 LEASE_SECONDS = 2.0
 RECOVERY_SECONDS = LEASE_SECONDS + 15
 LONG_LEASE = ("--lease", "60")
-
-
-def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
-    """Start a worker that reaches the server only through the proxy, by TCP."""
-    params = proxy.target.params
-    url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
-    return harness.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import pytest
 
 from testproject.lab.proxy import Proxy
 from testproject.lab.sql_markers import CLAIM, END
-from tests.integration.processes.test_half_open_connections import start_proxied_worker
+from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness
 
 WARMUP_JOBS, FAULT_JOBS = 20, 300

@@ -7,7 +7,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from testproject.lab.servers import Server
-from tests.integration.processes.test_half_open_connections import start_proxied_worker
+from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness, Worker
 
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])

@@ -4,19 +4,14 @@ import pytest
 
 from testproject.lab.waiting import pause
 from tests.integration.processes import shutdown_tasks
-from tests.support.harness import ProcessHarness, Worker
+from tests.integration.processes.workers import pools, start_worker
+from tests.support.harness import ProcessHarness
 
 pytestmark = pytest.mark.usefixtures("audit_table")
-pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
 def enqueue(harness: ProcessHarness, task: str, *args: object, max_attempts: int = 2) -> int:
     return harness.enqueue(f"{shutdown_tasks.__name__}.{task}", *args, max_attempts=max_attempts)
-
-
-def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float = 0, **options) -> Worker:
-    flags = f"--pool {pool} --concurrency {slots} --shutdown-timeout {timeout} --lease 60"
-    return harness.worker(*flags.split(), **options)
 
 
 @pools

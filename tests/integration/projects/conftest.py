@@ -11,3 +11,10 @@ from .project import Project
 def project(tmp_path: Path, scratch: str) -> Project:
     """Return a new project with an empty database."""
     return Project(tmp_path, scratch)
+
+
+@pytest.fixture
+def site(project: Project) -> Project:
+    """Return a migrated project."""
+    project.manage("migrate", "django_pgqueue")
+    return project

@@ -14,6 +14,16 @@ from django.core.management import call_command
 
 from tests.support.harness import add_no_preload_flag
 
+START_METHOD_PROBE = """
+    import os
+
+    IMPORTED_IN = os.getpid()
+
+    @task
+    def probe():
+        return "spawned" if IMPORTED_IN == os.getpid() else "forked"
+"""
+
 TASKS = """
     from datetime import timedelta
 
@@ -100,3 +110,29 @@ class Project:
         """Return the rows of a query on the project's database."""
         with psycopg.connect(self.database_url) as connection:
             return connection.execute(statement).fetchall()
+
+
+def insert_jobs(site: Project, *names: str) -> None:
+    values = ", ".join(f"('mysite.tasks.{name}', 1)" for name in names)
+    site.sql(f"INSERT INTO django_pgqueue_job (task, max_attempts) VALUES {values} RETURNING id")
+
+
+def add_celery(site: Project) -> None:
+    site.append(
+        "mysite/settings.py",
+        """
+        INSTALLED_APPS += ["django_pgqueue.contrib.celery"]
+        TASKS["default"]["QUEUES"] = []
+        CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
+        CELERY_BROKER_URL = "pgqueue://"
+        """,
+    )
+    site.append(
+        "mysite/__init__.py",
+        """
+        from celery import Celery
+
+        celery_app = Celery("mysite")
+        celery_app.config_from_object("django.conf:settings", namespace="CELERY")
+        """,
+    )

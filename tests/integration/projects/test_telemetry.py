@@ -4,10 +4,7 @@ import re
 
 import pytest
 
-from .project import Project
-from .test_default_pool import enqueue, site
-
-__all__ = ["site"]  # The fixture.
+from .project import Project, insert_jobs
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +42,7 @@ TASKS = """
 @pytest.mark.parametrize("task", ["time_out", "atime_out", "get_cancelled"])
 def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(site: Project, task: str) -> None:
     site.append("mysite/tasks.py", TASKS)
-    enqueue(site, "succeed", task)
+    insert_jobs(site, "succeed", task)
     output = site.manage("runworker", "--batch", "-c1")
 
     spans = re.findall(r"Exported .*mysite\.tasks\.(\w+)", output)
@@ -55,7 +52,7 @@ def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(site: Project, 
 def test_flush_that_hangs_costs_neither_the_stored_error_nor_another_flush(site: Project) -> None:
     site.append("mysite/tasks.py", TASKS)
     site.append("mysite/tasks.py", "import sentry_sdk\nsentry_sdk.flush = threading.Event().wait\n")
-    enqueue(site, "time_out")
+    insert_jobs(site, "time_out")
 
     assert "Exported" in site.manage("runworker", "--batch", "-c1")
     ((traceback, log),) = site.sql("SELECT traceback, log FROM django_pgqueue_failure")
@@ -78,7 +75,7 @@ def test_flush_is_skipped_if_the_task_has_held_the_gil_for_much_of_its_grace_per
                 time.sleep(0.05)
         """,
     )
-    enqueue(site, "hold_gil")
+    insert_jobs(site, "hold_gil")
 
     assert "Exported" not in site.manage("runworker", "--batch", "-c1")
     assert "in hold_gil" in site.sql("SELECT traceback FROM django_pgqueue_failure")[0][0]

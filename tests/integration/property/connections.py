@@ -44,3 +44,24 @@ class ConnectionThread:
                     reply.set_exception(error)
         finally:
             connection.close()
+
+
+class ConnectionThreads:
+    """Three connection threads shared by all Hypothesis examples."""
+
+    def __init__(self) -> None:
+        self.all = [ConnectionThread(name) for name in "ABC"]
+
+    def close(self) -> None:
+        for session in self.all:
+            session.close()
+
+
+def commit() -> None:
+    connection.commit()
+    connection.set_autocommit(True)
+
+
+def rollback() -> None:
+    connection.rollback()
+    connection.set_autocommit(True)

@@ -15,19 +15,17 @@ from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job as Row
 from django_pgqueue.operations.transitions import apply_operation_to_job, build_reschedule_operation
 from django_pgqueue.policies import limits
-from tests.integration.property.model import FINISHED, WAITING, Job, claimable
-from tests.integration.property.test_job_state_machine import (
+from tests.integration.property.job_state_machine import (
     HOUR,
-    NIGHTLY_EXAMPLES,
-    STEPS,
     JobStateMachine,
     one_second_ago,
     picks,
     requires_job,
-    run,
     sessions,
 )
-from tests.integration.property.test_job_state_machine import limits as counts
+from tests.integration.property.job_state_machine import limits as counts
+from tests.integration.property.model import FINISHED, WAITING, Job, claimable
+from tests.integration.property.runner import NIGHTLY_EXAMPLES, STEPS, run_state_machine
 from tests.support.jobs import claim_with_queue_settings, reclaim_with_queue_settings
 
 CONCURRENCY = {"one": 1, "two": 2}
@@ -226,4 +224,4 @@ class PolicyStateMachine(JobStateMachine):
 @pytest.mark.timeout(max(120, NIGHTLY_EXAMPLES * STEPS // 5))
 @pytest.mark.django_db(transaction=True)
 def test_random_operations_with_policies_match_reference_model() -> None:
-    run(PolicyStateMachine, NIGHTLY_EXAMPLES)
+    run_state_machine(PolicyStateMachine, NIGHTLY_EXAMPLES)

@@ -14,29 +14,12 @@ from django_pgqueue.jobs import reclaim
 from django_pgqueue.jobs.running.guards import WorkerShutdown
 from django_pgqueue.models import Job, Rejection
 from testproject import consumer
-from testproject.shop.models import Order
+from tests.jobs.running.fenced_writes import create_order, for_fence_and_complete, order_numbers
 from tests.support.concurrency import DatabaseThread
-from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, only_rejection, row
+from tests.support.jobs import expire, expire_and_reclaim, only_rejection, row
 from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
-
-BLOCKS = ("fence", "complete")
-for_fence_and_complete = pytest.mark.parametrize("block", BLOCKS)
-
-
-@pytest.fixture
-def context():
-    new_job()
-    return build_job_context(claim_one("A"))
-
-
-def create_order(number="1", using="default"):
-    Order.objects.using(using).create(number=number, customer="c", email="c@example.com", amount=1)
-
-
-def order_numbers(using="default"):
-    return set(Order.objects.using(using).values_list("number", flat=True))
 
 
 class IntentionalError(Exception):

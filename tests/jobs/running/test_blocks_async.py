@@ -13,11 +13,9 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until
-from tests.jobs.running.test_blocks import context, create_order, for_fence_and_complete, order_numbers
+from tests.jobs.running.fenced_writes import create_order, for_fence_and_complete, order_numbers
 from tests.support.concurrency import WAIT_TIMEOUT, session
 from tests.support.jobs import expire_and_reclaim, only_rejection, row
-
-__all__ = ["context"]  # the fixture
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 

@@ -15,7 +15,7 @@ from django_pgqueue.models import Effect, Job
 from testproject import consumer
 from tests.support.concurrency import DatabaseThread, session
 from tests.support.database_faults import inject_insert_conflicts
-from tests.support.jobs import claim_one, expire_and_reclaim, new_job, new_jobs, only_rejection
+from tests.support.jobs import claim_one, expire_and_reclaim, new_jobs, only_rejection
 from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
 pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
@@ -31,12 +31,6 @@ class FakeMailer:
     def send(self, *args, **kwargs):
         self.calls.append((args, kwargs))
         return self.answer
-
-
-@pytest.fixture
-def context():
-    new_job()
-    return build_job_context(claim_one("A"))
 
 
 def start_next_attempt(context):

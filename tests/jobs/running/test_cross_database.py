@@ -13,17 +13,11 @@ from django_pgqueue.jobs.running.cross_database import is_read_only_sql
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import assert_idempotent
 from testproject.shop.models import Order
-from tests.jobs.running.test_blocks import create_order, for_fence_and_complete, order_numbers
-from tests.support.jobs import claim_one, new_job, row
+from tests.jobs.running.fenced_writes import create_order, for_fence_and_complete, order_numbers
+from tests.support.jobs import row
 from tests.support.leases import build_job_context
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
-
-
-@pytest.fixture
-def context():
-    new_job()
-    return build_job_context(claim_one("A"))
 
 
 @pytest.mark.essential

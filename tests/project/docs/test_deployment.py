@@ -21,7 +21,7 @@ import yaml
 
 from django_pgqueue.worker.process.process_exit import EXIT_TIMEOUT_SECONDS
 from tests.integration.projects.project import Project
-from tests.management.test_worker_options import parse_worker_flags
+from tests.support.commands import parse_worker_flags
 from tests.support.harness import ProcessHarness
 
 from .blocks import ROOT

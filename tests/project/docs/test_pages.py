@@ -4,29 +4,16 @@ from __future__ import annotations
 
 import re
 import runpy
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from .blocks import PAGES, ROOT
+from .html_site import build_site
 
 pytestmark = pytest.mark.essential
 
 REFERENCE = ROOT / "docs/reference"
-
-
-def build_site(folder: Path) -> None:
-    """Build the HTML documentation, and fail on any warning."""
-    process = subprocess.run(
-        [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "docs", str(folder)],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=110,
-    )
-    assert process.returncode == 0, process.stderr
 
 
 @pytest.fixture(scope="module")

@@ -33,19 +33,12 @@ from django_pgqueue.testing import (
     run_jobs,
 )
 from testproject.shop.models import Order
-
-RUNS: list[object] = []
+from tests.testing.immediate.tasks import RUNS, run
 
 
 @pytest.fixture(autouse=True)
 def clear_runs() -> None:
     RUNS.clear()
-
-
-@task
-def run(what: object = None) -> object:
-    RUNS.append(what)
-    return what
 
 
 @task

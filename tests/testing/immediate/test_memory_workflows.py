@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue import JobContext, Snooze, chain, group, step, task
 from django_pgqueue.compat import TaskResultStatus, task_finished
 
-from .test_backend import RUNS, run
+from .tasks import RUNS, run
 
 CANCELLED = TaskResultStatus.FAILED
 

@@ -23,7 +23,7 @@ from django_pgqueue.worker.options import Address, WorkerSettings
 from django_pgqueue.worker.pools.threads import ThreadPool
 from django_pgqueue.worker.process import probes
 from testproject.lab.waiting import until
-from tests.management.test_worker_options import parse_worker_flags
+from tests.support.commands import parse_worker_flags
 from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 
 DOCS = (Path(__file__).parents[3] / "docs/howto/deployment.md").read_text()

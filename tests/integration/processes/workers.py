@@ -1,0 +1,22 @@
+"""Helpers that start workers behind a proxy, or with a given pool."""
+
+from __future__ import annotations
+
+import pytest
+
+from testproject.lab.proxy import Proxy
+from tests.support.harness import ProcessHarness, Worker
+
+pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+
+
+def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:
+    """Start a worker that reaches the server only through the proxy, by TCP."""
+    params = proxy.target.params
+    url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
+    return harness.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
+
+
+def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float = 0, **options) -> Worker:
+    flags = f"--pool {pool} --concurrency {slots} --shutdown-timeout {timeout} --lease 60"
+    return harness.worker(*flags.split(), **options)

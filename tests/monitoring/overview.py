@@ -1,0 +1,26 @@
+"""Helpers that create workers and jobs of a given age, and list the problems that the overview reports."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+from django.db.models.functions import Now
+
+from django_pgqueue import operations
+from django_pgqueue.models import Job, Worker
+
+
+def add_worker(name: str = "w", *, ago: timedelta = timedelta(seconds=1), **columns: Any) -> None:
+    fields = {"host": "h", "pid": 1, "concurrency": 4, "queues": ["*"], **columns}
+    Worker.objects.create(id=name, seen_at=Now() - ago, **fields)
+
+
+def add_job(*, ago: timedelta = timedelta(0), **columns: Any) -> Job:
+    return Job.objects.create(
+        **{"task": "t", "queue": "q", "enqueued_at": Now() - ago, "run_after": Now() - ago, **columns}
+    )
+
+
+def problem_kinds() -> list[str]:
+    return [problem.kind for problem in operations.overview().problems]

@@ -1,0 +1,41 @@
+"""A thread that manages its connections as a worker's job thread does."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from django.db import connections
+
+from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
+from django_pgqueue.worker.attempt.connections import ConnectionCleaner
+
+
+def run_on_job_thread(*jobs: Callable[[], Any], reuse: bool = True) -> list[Any]:
+    """Run the functions in order on a simulated job thread and return their results."""
+    results: list[Any] = []
+    errors: list[BaseException] = []
+
+    def body() -> None:
+        sessions = ConnectionTracker()
+        CURRENT_TRACKER.set(sessions)
+        cleaner = ConnectionCleaner(name="pgqueue w job 0", sessions=sessions, reuse=reuse)
+        try:
+            for job in jobs:
+                results.append(job())
+                cleaner.clean_up_after_job()
+        except BaseException as error:
+            errors.append(error)
+        finally:
+            cleaner.close()
+
+    with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job", slots=2):
+        thread = threading.Thread(target=body)
+        thread.start()
+        thread.join(60)
+    connections.create_connection("default").close_pool()
+    if errors:
+        raise errors[0]
+    return results

@@ -1,0 +1,13 @@
+"""A task that records its calls, for the tests of ImmediateBackend."""
+
+from __future__ import annotations
+
+from django_pgqueue import task
+
+RUNS: list[object] = []
+
+
+@task
+def run(what: object = None) -> object:
+    RUNS.append(what)
+    return what
