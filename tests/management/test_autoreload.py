@@ -77,7 +77,7 @@ def test_running_job_finishes_before_restart_and_shutdown(
     worker.wait_for(lambda: "Stopping" in worker.output)
     harness.open("second")
     assert worker.wait() == 0, worker.output
-    assert [harness.brief(job) for job in (first, second)] == [("done", 1, 1)] * 2
+    harness.assert_jobs((first, second), state="done", generation=1, attempts=1)
 
 
 def test_invalid_option_exits_without_waiting_for_changes(harness: ProcessHarness) -> None:

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -224,10 +224,27 @@ class ProcessHarness:
         """Return the job's row."""
         return self.sql("SELECT * FROM django_pgqueue_job WHERE id = %s", job_id, url=url)[0]
 
-    def brief(self, job_id: int) -> tuple[str, int, int]:
-        """Return the job's state, generation and attempts."""
-        job = self.job(job_id)
-        return job["state"], job["generation"], job["attempts"]
+    def job_matches(self, job_id: int, **columns: object) -> bool:
+        """Return whether the job's row has these values, for use in a condition that is polled."""
+        row = self.job(job_id)
+        return {name: row[name] for name in columns} == columns
+
+    def assert_job(self, job_id: int, message: str = "", **columns: object) -> None:
+        """Assert that the job's row has these values. A failure shows `message`, the row and the workers' logs."""
+        __tracebackhide__ = True  # pytest reports the caller's line.
+        assert columns, "Pass the expected values, as in state='done'."
+        row = self.job(job_id)
+        actual = {name: row[name] for name in columns}
+        assert actual == columns, (
+            f"Job {job_id} has {actual}, expected {columns}. {message}\nRow: {row}\n{self.logs()}"
+        )
+
+    def assert_jobs(self, job_ids: Collection[int], **columns: object) -> None:
+        """Assert that there is at least one job, and that each job's row has these values."""
+        __tracebackhide__ = True
+        assert job_ids, "There are no jobs to check."
+        for job_id in job_ids:
+            self.assert_job(job_id, **columns)
 
     def wait_state(
         self, job_id: int, state: str, seconds: float = WAIT_TIMEOUT_SECONDS, url: str | None = None

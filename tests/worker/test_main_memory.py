@@ -82,4 +82,4 @@ def test_worker_whose_jobs_leak_memory_exits_with_code_0(harness: ProcessHarness
     worker = harness.worker("--max-memory", "250", wait=False)
     assert worker.wait(60) == 0
     assert "exceeds --max-memory 250" in worker.output
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)

@@ -45,7 +45,7 @@ def test_task_finished_is_sent_before_next_job_finishes(harness: ProcessHarness,
     harness.wait_note("started", second)
     worker.stop()
     assert worker.wait() == 0, worker.output
-    assert harness.brief(second)[0] == "ready"
+    harness.assert_job(second, state="ready")
     assert [note["job"] for note in harness.notes("finished")] == [first]
 
 

@@ -156,7 +156,7 @@ def test_retry_rule_for_exception_applies_to_a_timeout(harness: ProcessHarness, 
     jobs = [harness.enqueue(f"{TASKS}.{name}", max_attempts=5) for name in names]
     harness.worker("--pool", pool, "--concurrency", "3")
     harness.wait(lambda: all(map(harness.failures, jobs)), "the jobs have timed out")
-    assert [harness.brief(job) for job in jobs] == [("failed", 1, 1)] * 3
+    harness.assert_jobs(jobs, state="failed", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -170,7 +170,8 @@ def test_worker_shuts_down_gracefully_if_a_terminated_job_keeps_computing(harnes
     worker.wait_for(lambda: "Stopping with exit code 1" in worker.output)
     harness.open("end")
     assert worker.wait() == 1, worker.output
-    assert (harness.brief(other), harness.failures(job)) == (("done", 1, 1), TIMEOUT_FAILURES)
+    harness.assert_job(other, state="done", generation=1, attempts=1)
+    assert harness.failures(job) == TIMEOUT_FAILURES
     assert worker.output.count("its thread is still running") == 1
 
 

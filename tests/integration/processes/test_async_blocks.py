@@ -67,7 +67,8 @@ def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarnes
     assert old_worker.wait() == 0, old_worker.output
     for job in jobs:
         assert_only_second_generation_commits(harness, job)
-        assert (harness.brief(job), harness.failures(job)) == (("done", 2, 1), [])
+        harness.assert_job(job, state="done", generation=2, attempts=1)
+        assert harness.failures(job) == []
 
 
 @pytest.mark.slow

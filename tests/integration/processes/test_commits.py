@@ -28,7 +28,7 @@ def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarne
     worker = harness.worker("--lease", "30", faults="impatient")
     job = harness.enqueue("insert_under_a_block", block, "checked_late")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.count("checked_late") == 1
     assert "no reply to COMMIT" not in worker.output
 
@@ -67,7 +67,7 @@ def test_slow_query_in_on_commit_callback_is_not_interrupted(harness: ProcessHar
     job = harness.enqueue("work_after_the_commit", block, SLOW_QUERY_SECONDS)
     harness.wait_note("through", job)
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow

@@ -31,8 +31,8 @@ def test_terminated_connection_is_not_reused(harness: ProcessHarness, checks: bo
             harness.terminate(worker, "job")
             between = harness.enqueue("ask", queue=queue)
             harness.wait_state(between, "done")
-            assert harness.brief(between) == ("done", 1, 1), (
-                f"{queue}, round {round_number}\n{harness.logs()}"
+            harness.assert_job(
+                between, f"{queue}, round {round_number}", state="done", generation=1, attempts=1
             )
 
             during = harness.enqueue("ask", f"{queue}-{round_number}", queue=queue)
@@ -40,7 +40,9 @@ def test_terminated_connection_is_not_reused(harness: ProcessHarness, checks: bo
             assert harness.terminate(worker, "job") == 1
             harness.open(f"{queue}-{round_number}")
             harness.wait_state(during, "done")
-            assert harness.brief(during) == ("done", 2, 2), f"{queue}, round {round_number}\n{harness.logs()}"
+            harness.assert_job(
+                during, f"{queue}, round {round_number}", state="done", generation=2, attempts=2
+            )
 
 
 @pytest.mark.nightly
@@ -153,7 +155,7 @@ def test_job_timeout_does_not_close_pooled_connection_used_by_another_job(harnes
     assert harness.failures(timed_out_job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
     harness.open("end")
     harness.wait_state(holding_job, "done")
-    assert harness.brief(holding_job) == ("done", 1, 1), harness.logs()
+    harness.assert_job(holding_job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -271,7 +273,7 @@ def test_long_table_lock_does_not_leak_connections(harness: ProcessHarness, pool
     harness.open("end")
     for job in held:
         harness.wait_state(job, "done")
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.nightly
@@ -389,7 +391,8 @@ def test_worker_commits_when_autocommit_setting_is_off(
             "--batch", "--pool", pool, settings=settings, faults="keep-prefetched", wait=False
         )
         assert worker.wait() == 0
-    assert [harness.brief(job) for job in jobs] == [("done", 1, 1)] * 4 + [("failed", 1, 1)]
+    for job, state in zip(jobs, ["done"] * 4 + ["failed"], strict=True):
+        harness.assert_job(job, state=state, generation=1, attempts=1)
     assert harness.count("plain_rows") == 4
     assert len(harness.notes("ran")) == 1
     assert len(harness.notes("in complete()")) == 3

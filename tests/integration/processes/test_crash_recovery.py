@@ -103,8 +103,8 @@ def test_only_the_job_that_kills_its_worker_fails(harness: ProcessHarness) -> No
         return set(harness.states()) <= {"done", "failed"}
 
     harness.wait(restart_until_finished, harness.logs, 100)
-    assert harness.brief(crashing_id) == ("failed", 5, 5)
-    assert [harness.brief(job_id) for job_id in healthy_ids] == [("done", 3, 3)] * 3
+    harness.assert_job(crashing_id, state="failed", generation=5, attempts=5)
+    harness.assert_jobs(healthy_ids, state="done", generation=3, attempts=3)
 
 
 LIMITS = {
@@ -178,7 +178,9 @@ def test_suspect_job_starts_only_after_the_previous_suspects_outcome_is_saved(
         harness.open("gate")
         harness.wait_note("ended", first_id)
         harness.assert_remains_true(
-            lambda: harness.brief(second_id) == ("running", 2, 2), 1, "the second job was reclaimed"
+            lambda: harness.job_matches(second_id, state="running", generation=2, attempts=2),
+            1,
+            "the second job was reclaimed",
         )
     harness.wait_all_done(2)
 
@@ -266,7 +268,8 @@ def test_batch_worker_exits_even_if_a_due_job_stays_locked(harness: ProcessHarne
             output, _ = worker.communicate(timeout=30)
     assert worker.returncode == 0
     assert output.count(b"Exiting with due jobs left") == 1
-    assert (harness.brief(locked_id), harness.brief(other_id)) == ((columns["state"], 0, 0), ("done", 1, 1))
+    harness.assert_job(locked_id, state=columns["state"], generation=0, attempts=0)
+    harness.assert_job(other_id, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow

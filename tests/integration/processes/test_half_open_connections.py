@@ -70,7 +70,7 @@ def test_job_recovers_after_power_loss_during_its_commit(
     with assert_finishes_within(RECOVERY_SECONDS):
         isolated_harness.worker("--lease", str(LEASE_SECONDS), name="survivor")
         isolated_harness.wait_state(job, "done", seconds=RECOVERY_SECONDS)
-    assert isolated_harness.brief(job) == ("done", 2, 2)
+    isolated_harness.assert_job(job, state="done", generation=2, attempts=2)
     assert isolated_harness.failures(job) == [(1, "lease_expired", "")]
     isolated_harness.assert_consistent()
 
@@ -104,7 +104,7 @@ def test_worker_replaces_its_silently_dropped_connection(
     isolated_harness.wait_state(later, "done")
     isolated_harness.open("end")
     isolated_harness.wait_state(running_job, "done")
-    assert isolated_harness.brief(running_job) == ("done", 1, 1)
+    isolated_harness.assert_job(running_job, state="done", generation=1, attempts=1)
     worker.stop()
     assert worker.wait() == 0
 
@@ -129,16 +129,10 @@ def test_job_keeps_lease_if_heartbeat_connection_is_silently_dropped(
         )
     isolated_harness.open("end")
     isolated_harness.wait_state(running_job, "done")
-    assert isolated_harness.brief(running_job) == ("done", 1, 1)
+    isolated_harness.assert_job(running_job, state="done", generation=1, attempts=1)
 
 
-SELF_COMPLETING_TASKS = {
-    "complete_in_block": (("done", 1, 1), []),
-    "acomplete_in_block": (("done", 1, 1), []),
-    "transactional_note": (("done", 1, 1), []),
-}
-
-
+SELF_COMPLETING_TASKS = ("complete_in_block", "acomplete_in_block", "transactional_note")
 NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "timeout")}
 
 
@@ -155,7 +149,6 @@ NON_NIGHTLY_CASES = {("complete_in_block", "none"), ("acomplete_in_block", "time
 def test_worker_recovers_if_database_never_confirms_job_completion(
     isolated_harness: ProcessHarness, proxy: Proxy, task: str, limit: str
 ) -> None:
-    expected, failures = SELF_COMPLETING_TASKS[task]
     options = {"tasks": {"TIMEOUT": 1}} if limit == "timeout" else {}
     worker = start_proxied_worker(
         isolated_harness, proxy, *LONG_LEASE, "--concurrency", "1", settings=options, faults="impatient"
@@ -167,8 +160,8 @@ def test_worker_recovers_if_database_never_confirms_job_completion(
     trap.forward()
     later = isolated_harness.enqueue("mark")
     isolated_harness.wait_state(later, "done", seconds=15)
-    assert isolated_harness.brief(job) == expected
-    assert isolated_harness.failures(job) == failures
+    isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
+    assert isolated_harness.failures(job) == []
     assert isolated_harness.rejections(job) == []
     assert worker.output.count("no reply to COMMIT") == 1
     isolated_harness.wait(
@@ -189,7 +182,7 @@ def test_child_process_recovers_if_database_never_confirms_job_completion(
     assert proxy.blackhole("job", requests=False) == 1
     trap.forward()
     isolated_harness.wait_state(isolated_harness.enqueue("mark"), "done", seconds=15)
-    assert isolated_harness.brief(job) == ("done", 1, 1)
+    isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
     assert (isolated_harness.failures(job), isolated_harness.rejections(job)) == ([], [])
     assert "no reply to COMMIT" in worker.output
 
@@ -208,7 +201,7 @@ def test_job_is_retried_if_database_never_confirms_an_intermediate_commit(
     proxy.blackhole("job 0", requests=False)
     trap.forward()
     isolated_harness.wait_state(job, "done", seconds=20)
-    assert isolated_harness.brief(job) == ("done", 2, 2)
+    isolated_harness.assert_job(job, state="done", generation=2, attempts=2)
     assert isolated_harness.failures(job) == [(1, "error", "django.db.utils.OperationalError")]
 
 
@@ -231,7 +224,7 @@ def test_timeout_retries_job_when_proxy_discards_replies(
     assert proxy.blackhole(role, requests=False) == 1
     trap.forward()
     isolated_harness.wait_state(job, "done")
-    assert isolated_harness.brief(job) == ("done", 2, 2)
+    isolated_harness.assert_job(job, state="done", generation=2, attempts=2)
     assert [kind for _, kind, _ in isolated_harness.failures(job)] == ["timeout"]
 
 

@@ -55,7 +55,7 @@ def test_threads_of_a_task_cannot_use_up_the_connection_pool(harness: ProcessHar
     assert leaking_job["result"] == 3
     job = harness.enqueue(f"{TASKS}.use_database")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.threads

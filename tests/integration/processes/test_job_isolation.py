@@ -67,15 +67,13 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(
         "--pool", pool, "--concurrency", "1", "--lease", "30", settings=PERSISTENT_CONNECTIONS
     )
 
-    outcome = {}
     for how, (job, check) in jobs.items():
         harness.wait(lambda job=job: harness.job(job)["state"] in ("done", "failed"), lambda: harness.logs())
         harness.wait_state(check, "done")
-        outcome[how] = harness.job(job)["state"], harness.job(check)["result"], harness.brief(job)[1:]
-    assert outcome == {
-        how: (state, "healthy", (2, 2) if state == "failed" else (1, 1))
-        for how, state in CONNECTION_MISUSES.items()
-    }
+        state = CONNECTION_MISUSES[how]
+        attempts = 2 if state == "failed" else 1
+        harness.assert_job(job, how, state=state, generation=attempts, attempts=attempts)
+        harness.assert_job(check, how, result="healthy")
     assert harness.notes("callback") == []
     stop_gracefully(worker)
 
@@ -99,8 +97,7 @@ def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: Process
         harness.wait_state(job, "failed")
         # Ignore the generation, because a prefetched job may have been released and claimed again.
         recorded[key] = [(kind, name) for _, kind, name in harness.failures(job)]
-        state, _, attempts = harness.brief(job)
-        assert (state, attempts) == ("failed", 1)
+        harness.assert_job(job, state="failed", attempts=1)
     assert recorded == {
         **{("leave_with", how): [("error", name)] for how, name in EXPECTED_EXCEPTIONS.items()},
         **{("aleave_with", how): [("error", name)] for how, name in EXPECTED_ASYNC_EXCEPTIONS.items()},
@@ -224,10 +221,10 @@ def test_adding_job_column_does_not_break_running_worker(harness: ProcessHarness
         for _ in range(5):
             job = harness.enqueue("noop")
             harness.wait_state(job, "done")
-            assert harness.brief(job) == ("done", 1, 1)
+            harness.assert_job(job, state="done", generation=1, attempts=1)
     finally:
         harness.sql("ALTER TABLE django_pgqueue_job DROP COLUMN later")
     harness.open("end")
     harness.wait_state(held, "done")
-    assert harness.brief(held) == ("done", 1, 1)
+    harness.assert_job(held, state="done", generation=1, attempts=1)
     stop_gracefully(worker)

@@ -35,7 +35,7 @@ def test_job_is_reclaimed_after_killed_worker_row_is_deleted(harness: ProcessHar
 
     assert restarted["at"] - killed_at < RECOVERED_WITHIN
     assert harness.wait_state(job, "done")["worker_ids"] == [killed.id, second.id]
-    assert harness.brief(job) == ("done", 2, 2)
+    harness.assert_job(job, state="done", generation=2, attempts=2)
     assert harness.failures(job) == [(1, "lease_expired", "")]
     assert not is_alive(killed.pid)
     assert [note["generation"] for note in harness.notes("ended", job)] == [2]
@@ -65,11 +65,11 @@ def test_jobs_of_killed_worker_do_not_reduce_concurrency_of_new_worker(harness: 
     harness.worker("--concurrency", "2")
 
     harness.wait_state(fresh, "done")
-    assert {harness.brief(job) for job in orphans} == {("running", 1, 1)}
+    harness.assert_jobs(orphans, state="running", generation=1, attempts=1)
     harness.sql("UPDATE django_pgqueue_job SET lease_until = now() WHERE state = 'running'")
     for job in orphans:
         harness.wait_state(job, "done", RECOVERED_WITHIN)
-        assert harness.brief(job) == ("done", 2, 2)
+        harness.assert_job(job, state="done", generation=2, attempts=2)
     assert harness.count("django_pgqueue_job", "state = 'running'") == 0
 
 
@@ -93,7 +93,7 @@ with transaction.atomic():
 
     harness.worker()
     harness.wait_state(job, "done", RECOVERED_WITHIN)
-    assert harness.brief(job) == ("done", 2, 2)
+    harness.assert_job(job, state="done", generation=2, attempts=2)
 
 
 @pytest.mark.parametrize("attempts", [1, pytest.param(3, marks=pytest.mark.nightly)])
@@ -112,7 +112,7 @@ def test_job_that_kills_worker_fails_after_last_attempt(harness: ProcessHarness,
 
     harness.wait_state(other, "done")
     harness.wait_state(job, "failed", RECOVERED_WITHIN)
-    assert harness.brief(job) == ("failed", attempts, attempts)
+    harness.assert_job(job, state="failed", generation=attempts, attempts=attempts)
     assert harness.failures(job) == [(number, "lease_expired", "") for number in range(1, attempts + 1)]
     signal = harness.wait_note("job_failed", job)
     assert (signal["facts"]["generation"], signal["facts"]["kind"]) == (attempts, "lease_expired")

@@ -75,7 +75,7 @@ def test_resumed_worker_keeps_jobs_that_were_not_reclaimed(harness: ProcessHarne
     harness.open("thawed")
     for job in jobs:
         harness.wait_state(job, "done")
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
         assert len(harness.notes("started", job)) == 1
     harness.assert_consistent()
 
@@ -93,7 +93,7 @@ def test_heartbeat_keeps_leases_of_long_running_jobs(harness: ProcessHarness) ->
 
     for job in jobs:
         harness.wait_state(job, "done", 8 * lease + 10)
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
         assert harness.job(job)["worker_ids"] == [worker.id]
         assert harness.rejections(job) == []
 
@@ -116,7 +116,7 @@ def test_connection_loss_does_not_lose_lease(harness: ProcessHarness) -> None:
 
     harness.open("end")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.notes("ended", job)[0]["lease_lost"] is False
     assert harness.count("django_pgqueue_rejection") == 0
     assert len(worker.log_lines) < 19
@@ -158,10 +158,10 @@ def test_heartbeat_does_not_wait_for_locked_job_row(harness: ProcessHarness, rec
         harness.wait(
             lambda: (1, 2, "complete", "superseded") in harness.rejections(job), "the completion is rejected"
         )
-        assert harness.brief(job) == ("running", 2, 2)
+        harness.assert_job(job, state="running", generation=2, attempts=2)
     else:
         harness.wait_state(job, "done")
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
         assert harness.rejections(job) == []
     assert harness.wait_state(harness.enqueue("noop", queue="held"), "done")
 
@@ -177,7 +177,8 @@ def test_expired_job_is_not_reclaimed_while_its_row_is_locked(harness: ProcessHa
         session.execute("SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job])
         expired = f"lease_until + interval '{LEASE} s' < now()"
         harness.wait(lambda: harness.count("django_pgqueue_job", expired) == 1, "the lease has long expired")
-        assert (harness.brief(job), harness.rejections(job)) == (("running", 1, 1), [])
+        harness.assert_job(job, state="running", generation=1, attempts=1)
+        assert harness.rejections(job) == []
         harness.open("end")
         harness.wait_state(harness.enqueue("noop"), "done")
     harness.wait_state(job, "done")
@@ -194,7 +195,7 @@ def test_job_keeps_lease_after_committing_and_closing_connection(harness: Proces
     harness.open("end")
 
     assert harness.wait_state(job, "done")["worker_ids"] == [worker.id]
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -204,10 +205,14 @@ def test_worker_with_shorter_lease_setting_does_not_take_over_running_job(harnes
     harness.wait_note("started", job)
     harness.worker("--lease", "0.3")
 
-    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 1.5, "the job is left alone")
+    harness.assert_remains_true(
+        lambda: harness.job_matches(job, state="running", generation=1, attempts=1),
+        1.5,
+        "the job is left alone",
+    )
     harness.open("end")
     assert harness.wait_state(job, "done")["worker_ids"] == [long.id]
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -240,7 +245,7 @@ def test_stale_worker_cannot_complete_new_job_with_reused_id(harness: ProcessHar
     second = harness.worker(name="second")
     harness.wait_note("started in complete()", new)
     first.thaw()
-    assert harness.brief(new) == ("running", 1, 1)
+    harness.assert_job(new, state="running", generation=1, attempts=1)
     assert harness.job(new)["worker_ids"] == [second.id]
     owner = harness.job(new)
 

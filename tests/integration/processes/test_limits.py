@@ -51,12 +51,13 @@ def test_killed_worker_does_not_leak_concurrency_capacity(harness: ProcessHarnes
     harness.wait_note("started", running_job)
     blocked_job = harness.enqueue("mark", **LIMITED_JOB_FIELDS)
     harness.worker("--lease", "2")
-    assert harness.brief(blocked_job)[0] == "blocked"
+    harness.assert_job(blocked_job, state="blocked")
     first.kill()
     harness.wait_state(blocked_job, "done")
-    assert harness.brief(running_job)[0] == "done"  # It still counted towards the limit, so it ran first.
+    harness.assert_job(running_job, state="done")  # It still counted towards the limit, so it ran first.
     assert harness.notes("ended", running_job)[0]["at"] < harness.notes("ran", blocked_job)[0]["at"]
-    assert (harness.brief(running_job), harness.brief(blocked_job)) == (("done", 2, 2), ("done", 1, 1))
+    harness.assert_job(running_job, state="done", generation=2, attempts=2)
+    harness.assert_job(blocked_job, state="done", generation=1, attempts=1)
     harness.assert_consistent()
 
 

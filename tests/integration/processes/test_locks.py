@@ -48,7 +48,7 @@ def test_lock_on_another_queue_table_does_not_block_job_processing(
         for _ in range(3):
             harness.wait_state(harness.enqueue("noop"), "done", seconds=5)
             harness.wait_state(harness.enqueue("noop", state="scheduled"), "done", seconds=5)
-        assert harness.brief(running_job) == ("running", 1, 1)
+        harness.assert_job(running_job, state="running", generation=1, attempts=1)
     harness.open("end")
     harness.wait_state(running_job, "done")
     for job in failing:
@@ -56,7 +56,7 @@ def test_lock_on_another_queue_table_does_not_block_job_processing(
         assert [kind for _, kind, _ in harness.failures(job)] == ["error"]
     harness.wait_state(snoozing, "done")
     harness.wait_note("ran")
-    assert harness.brief(running_job) == ("done", 1, 1)
+    harness.assert_job(running_job, state="done", generation=1, attempts=1)
     assert harness.count("django_pgqueue_rejection") == 0
 
 
@@ -82,7 +82,7 @@ def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(harness: ProcessHar
         harness.wait_note("started", job)
 
     def no_job_reclaimed() -> bool:
-        return {harness.brief(job) for job in jobs} == {("running", 1, 1)}
+        return all(harness.job_matches(job, state="running", generation=1, attempts=1) for job in jobs)
 
     for number in range(4):
         with harness.connect() as blocker, blocker.transaction():
@@ -93,7 +93,7 @@ def test_jobs_locked_for_longer_than_lease_are_not_reclaimed(harness: ProcessHar
     harness.open("end")
     for job in jobs:
         harness.wait_state(job, "done")
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow

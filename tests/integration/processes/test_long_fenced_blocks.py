@@ -30,9 +30,11 @@ def test_job_is_not_reclaimed_while_its_transaction_locks_the_job_row(
     harness.wait_note("out of the block", job)
     if block == "fence":
         harness.assert_remains_true(
-            lambda: harness.brief(job) == ("running", 1, 1), 2 * LEASE, "the job is not reclaimed"
+            lambda: harness.job_matches(job, state="running", generation=1, attempts=1),
+            2 * LEASE,
+            "the job is not reclaimed",
         )
     harness.open("last")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.rejections(job) == harness.failures(job) == []

@@ -69,7 +69,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     trap.drop()
 
     harness.wait_all_done(10, seconds=20)
-    assert harness.brief(running_job) == ("running", 1, 1)
+    harness.assert_job(running_job, state="running", generation=1, attempts=1)
     rows = harness.sql("SELECT generation, attempts, worker_ids FROM django_pgqueue_job WHERE state = 'done'")
     # The jobs were released without using an attempt, and then claimed normally with a new fencing token.
     assert {(row["generation"], row["attempts"]) for row in rows} == {(2, 1)}
@@ -78,7 +78,7 @@ def test_claim_with_lost_reply_is_recovered_before_lease_expires(
     assert worker.output.count("reply to the claim was lost") == 10
     harness.open("end")
     harness.wait_state(running_job, "done")
-    assert harness.brief(running_job) == ("done", 1, 1)
+    harness.assert_job(running_job, state="done", generation=1, attempts=1)
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
     harness.assert_consistent()
     worker.stop()
@@ -97,7 +97,9 @@ def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     trap.drop()
     second = harness.worker(*LONG_LEASE)
     harness.wait_note("started", job)
-    assert harness.brief(job) == ("running", 1, 1)  # generation 1, as the first worker's would have been
+    harness.assert_job(
+        job, state="running", generation=1, attempts=1
+    )  # generation 1, as the first worker's would have been
     proxy.refusing = False
     first.wait_for(
         lambda: "The database is available again" in first.output, what="the worker has reconnected"
@@ -106,10 +108,10 @@ def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     harness.wait_state(later, "done")
 
     assert "reply to the claim was lost" not in first.output
-    assert (harness.brief(job), harness.job(job)["worker_ids"]) == (("running", 1, 1), [second.id])
+    harness.assert_job(job, state="running", generation=1, attempts=1, worker_ids=[second.id])
     harness.open("end")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.count("django_pgqueue_rejection") == 0
 
 
@@ -121,7 +123,7 @@ def test_worker_whose_claim_rolled_back_claims_the_job_again(harness: ProcessHar
     wait_for_trap(trap)
     trap.drop()
     harness.wait_state(job, "done", seconds=20)
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     harness.assert_consistent()
     worker.stop()
     assert worker.wait() == 0
@@ -163,7 +165,7 @@ def test_outcome_is_saved_once_when_connection_drops_during_commit(
     wait_until_idle(harness, worker)
     state, generation, attempts = expected
     generation += claimed_too  # The orphaned claim is released and the job is claimed again.
-    assert harness.brief(job) == (state, generation, attempts)
+    harness.assert_job(job, state=state, generation=generation, attempts=attempts)
     assert len(harness.failures(job)) == failures
     assert harness.rejections(job) == []
     expected_events = [(1, "snoozed", worker.id, "for 0:00:00")] if outcome == "release" else []
@@ -186,13 +188,13 @@ def test_job_state_stays_consistent_if_connection_drops_during_shutdown(
     worker.stop()
     wait_for_trap(trap)
     trap.drop()
-    code = worker.wait()
-    # If the release cannot be saved before the shutdown timeout, the job stays running until its lease
-    # expires.
-    expected = ("ready", 1, 0) if at == "reply" else harness.brief(job)
-    assert len(harness.events(job)) == (expected[0] == "ready")
-    assert (code, harness.brief(job)) == (0, expected)
-    assert expected in {("ready", 1, 0), ("running", 1, 1)}
+    assert worker.wait() == 0
+    if at == "reply" or harness.job_matches(job, state="ready"):
+        harness.assert_job(job, state="ready", generation=1, attempts=0)
+        assert len(harness.events(job)) == 1
+    else:  # The release was not saved before the shutdown timeout, so the job keeps its lease.
+        harness.assert_job(job, state="running", generation=1, attempts=1)
+        assert harness.events(job) == []
     assert harness.count("django_pgqueue_rejection") == 0
 
 
@@ -214,7 +216,7 @@ def test_resent_completion_is_rejected_after_reclaim(harness: ProcessHarness, pr
         "the completion is rejected",
     )
     assert (1, 2, "complete", "superseded") in harness.rejections(job)
-    assert harness.brief(job) == ("running", 2, 2)
+    harness.assert_job(job, state="running", generation=2, attempts=2)
     wait_until_idle(harness, worker)
     assert harness.count("django_pgqueue_rejection", "worker <> %s OR late_by IS NULL", worker.id) == 0
 

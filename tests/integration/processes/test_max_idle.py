@@ -36,12 +36,16 @@ def test_idle_time_counts_from_the_end_of_the_last_job(harness: ProcessHarness, 
         "--max-idle", "0.5", "--pool", pool, "-c", "2", "--shutdown-timeout", "0", wait=False
     )
     harness.wait_note("started", job, seconds=60)
-    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 0.8, "the job keeps running")
+    harness.assert_remains_true(
+        lambda: harness.job_matches(job, state="running", generation=1, attempts=1),
+        0.8,
+        "the job keeps running",
+    )
     opened_at = time.monotonic()
     harness.open("end")
     assert worker.wait() == 0, worker.output
     assert time.monotonic() - opened_at >= 0.5
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -53,7 +57,7 @@ def test_due_job_that_no_poll_has_found_runs_before_the_exit(
     harness.assert_remains_true(lambda: MESSAGE not in worker.output, 0.3, "the worker waits")
     job = harness.enqueue("noop", **columns)
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow

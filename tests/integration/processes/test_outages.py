@@ -57,7 +57,7 @@ def test_worker_resumes_after_database_outage(
     isolated_harness.open("through")
     for job in (long_job, short_job, *waiting):
         isolated_harness.wait_state(job, "done")
-        assert isolated_harness.brief(job) == ("done", 1, 1)
+        isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
     # The retry delay grows with the outage, up to two seconds.
     assert recovery_seconds < min(downtime, OUTAGE_MAX_RETRY_SECONDS) + 2
     assert isolated_harness.count("django_pgqueue_rejection") == 0
@@ -132,7 +132,7 @@ def test_completion_is_accepted_after_lease_expired_during_outage(
     server.start()
 
     isolated_harness.wait_state(job, "done")
-    assert isolated_harness.brief(job) == ("done", 1, 1)
+    isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
     assert worker.returncode is None
 
 
@@ -153,11 +153,11 @@ def test_workers_keep_their_jobs_after_outage_longer_than_the_lease(
         lambda: isolated_harness.count("django_pgqueue_job", "lease_until > clock_timestamp()") == len(jobs),
         lambda: f"all leases are renewed; {isolated_harness.states()}\n{isolated_harness.logs()}",
     )
-    assert {isolated_harness.brief(job) for job in jobs} == {("running", 1, 1)}
+    isolated_harness.assert_jobs(jobs, state="running", generation=1, attempts=1)
     isolated_harness.open("end")
     for job in jobs:
         isolated_harness.wait_state(job, "done")
-        assert isolated_harness.brief(job) == ("done", 1, 1)
+        isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ def test_shutdown_during_outage_exits_after_shutdown_timeout(
     assert time.monotonic() - started_at < 1 + 5
 
     server.start()
-    assert isolated_harness.brief(job) == ("running", 1, 1)  # Until the lease expires.
+    isolated_harness.assert_job(job, state="running", generation=1, attempts=1)  # Until the lease expires.
     isolated_harness.worker()
     isolated_harness.wait_note("started", job, count=2)
 
@@ -248,7 +248,7 @@ def test_unresponsive_connection_is_closed_and_replaced(
     )
     isolated_harness.open("end")
     isolated_harness.wait_state(running_job, "done")
-    assert isolated_harness.brief(running_job) == ("done", 1, 1)
+    isolated_harness.assert_job(running_job, state="done", generation=1, attempts=1)
 
     worker.stop()
     started_at = time.monotonic()
@@ -317,7 +317,7 @@ def test_worker_resumes_after_database_was_read_only(isolated_harness: ProcessHa
             session.execute("ALTER SYSTEM RESET default_transaction_read_only")
             session.execute("SELECT pg_reload_conf()")
     isolated_harness.wait_state(job, "done")
-    assert isolated_harness.brief(job) == ("done", 1, 1)
+    isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
     isolated_harness.wait_state(isolated_harness.enqueue("noop"), "done")
     assert len(worker.log_lines) < 19, worker.output
     assert worker.returncode is None

@@ -64,6 +64,6 @@ def test_worker_applies_queue_pause_and_resume_immediately(harness: ProcessHarne
     harness.wait_state(other, "done")
     harness.open("gate")
     harness.wait_state(first, "done")
-    assert harness.brief(waiting) == ("ready", 0, 0)
+    harness.assert_job(waiting, state="ready", generation=0, attempts=0)
     update_queue(harness, "emails", paused_at="NULL")
     harness.wait_state(waiting, "done")

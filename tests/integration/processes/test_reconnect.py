@@ -48,7 +48,7 @@ def enter_blocks(harness: ProcessHarness, worker: Worker, jobs: list[int]) -> No
 def assert_done_in_first_attempt(harness: ProcessHarness, jobs: list[int]) -> None:
     for job in jobs:
         harness.wait_state(job, "done")
-        assert harness.brief(job) == ("done", 1, 1)
+        harness.assert_job(job, state="done", generation=1, attempts=1)
         assert harness.count("written", "job_id = %s", job) == 1
     assert harness.count("django_pgqueue_rejection") == 0
 
@@ -224,7 +224,7 @@ def test_task_cannot_query_after_completion_if_its_changed_session_is_lost_in_th
     assert trap.caught.wait(60)
     trap.drop()
     worker.wait_for(lambda: "may have changed its session" in worker.output, what="the query has failed")
-    assert isolated_harness.brief(job) == ("done", 1, 1)
+    isolated_harness.assert_job(job, state="done", generation=1, attempts=1)
     assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
 
 
@@ -288,7 +288,9 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
         if not database_returns:
             assert worker.wait() == 0
     assert worker.wait() == 0
-    assert isolated_harness.brief(started) == ("done" if database_returns else "failed", 1, 1)
+    isolated_harness.assert_job(
+        started, state="done" if database_returns else "failed", generation=1, attempts=1
+    )
     assert isolated_harness.failures(unstarted) == []
 
 

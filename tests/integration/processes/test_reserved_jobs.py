@@ -181,7 +181,9 @@ def test_first_query_replaces_a_connection_that_was_lost_after_the_start(
 def test_start_that_hangs_frees_its_slot_and_costs_no_attempt(harness: ProcessHarness, pool: str) -> None:
     worker, ids = reserve_jobs(harness, pool, faults="keep-prefetched,impatient")
     with block_next_start(harness, worker):
-        harness.wait(lambda: harness.brief(ids[0])[:2] != ("running", 1), "the job is released", 20)
+        harness.wait(
+            lambda: not harness.job_matches(ids[0], state="running", generation=1), "the job is released", 20
+        )
     harness.wait_all_done(304)
     stop(worker)
     assert f"Job {ids[0]} ({TASKS}.mark): no reply from the database for 2 s" in worker.output

@@ -20,7 +20,7 @@ def test_revoked_job_runs_again_and_stale_completion_is_rejected(harness: Proces
     late = harness.wait_note("ended", job, count=2, seconds=60)
     assert late["generation"] == 1
     harness.wait(lambda: bool(harness.rejections(job)), "the rejection is recorded", seconds=60)
-    assert harness.brief(job) == ("done", 2, 2)
+    harness.assert_job(job, state="done", generation=2, attempts=2)
     assert ("lease_revoked", f"from {worker.id}") in [
         (kind, note) for _, kind, _, note in harness.events(job)
     ]

@@ -27,7 +27,7 @@ class SignalCase:
     signals: tuple[signal.Signals, ...]
     busy: str  # "idle", "short" (the job ends while draining), "long" (it outlasts --shutdown-timeout 1), "async"
     code: int
-    row: tuple[str, int, int] | None = None  # state, generation, attempts
+    row: dict[str, object] | None = None
     delay: tuple[float, float] = (0, 1.5)  # seconds from the last signal, or from the end of a short job
     worker: Worker = field(init=False)
     job: int = field(init=False)
@@ -36,25 +36,30 @@ class SignalCase:
         return f"{'+'.join(item.name for item in self.signals)} {self.busy}"
 
 
+UNCLAIMED = {"state": "ready", "generation": 0, "attempts": 0}
+RUNNING = {"state": "running", "generation": 1, "attempts": 1}
+RELEASED = {"state": "ready", "generation": 1, "attempts": 0}
+DONE = {"state": "done", "generation": 1, "attempts": 1}
+
 CASES = [
     SignalCase((TERM,), "idle", 0),
     SignalCase((INT,), "idle", 0),
     SignalCase((KILL,), "idle", -9),
-    SignalCase((TERM,), "short", 0, ("done", 1, 1)),
-    SignalCase((INT,), "short", 0, ("done", 1, 1)),
-    SignalCase((KILL,), "short", -9, ("running", 1, 1)),
-    SignalCase((TERM,), "long", 0, ("ready", 1, 0), (0.9, 3)),
-    SignalCase((INT,), "long", 0, ("ready", 1, 0), (0.9, 3)),
-    SignalCase((TERM,), "async", 0, ("ready", 1, 0), (0.9, 3)),
-    SignalCase((KILL,), "long", -9, ("running", 1, 1)),
-    SignalCase((TERM, TERM), "long", 128 + 15, ("running", 1, 1)),
-    SignalCase((INT, INT), "long", 128 + 2, ("running", 1, 1)),
-    SignalCase((TERM, INT), "long", 128 + 2, ("running", 1, 1)),
-    SignalCase((QUIT,), "short", 0, ("done", 1, 1)),
-    SignalCase((QUIT, QUIT), "long", 128 + 3, ("running", 1, 1)),
-    SignalCase((HUP,), "short", 0, ("done", 1, 1)),
-    SignalCase((HUP, HUP), "short", 0, ("done", 1, 1)),
-    SignalCase((TERM, HUP), "short", 0, ("done", 1, 1)),
+    SignalCase((TERM,), "short", 0, DONE),
+    SignalCase((INT,), "short", 0, DONE),
+    SignalCase((KILL,), "short", -9, RUNNING),
+    SignalCase((TERM,), "long", 0, RELEASED, (0.9, 3)),
+    SignalCase((INT,), "long", 0, RELEASED, (0.9, 3)),
+    SignalCase((TERM,), "async", 0, RELEASED, (0.9, 3)),
+    SignalCase((KILL,), "long", -9, RUNNING),
+    SignalCase((TERM, TERM), "long", 128 + 15, RUNNING),
+    SignalCase((INT, INT), "long", 128 + 2, RUNNING),
+    SignalCase((TERM, INT), "long", 128 + 2, RUNNING),
+    SignalCase((QUIT,), "short", 0, DONE),
+    SignalCase((QUIT, QUIT), "long", 128 + 3, RUNNING),
+    SignalCase((HUP,), "short", 0, DONE),
+    SignalCase((HUP, HUP), "short", 0, DONE),
+    SignalCase((TERM, HUP), "short", 0, DONE),
 ]
 
 
@@ -101,8 +106,8 @@ def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> l
     problems = []
     if code != case.code:
         problems.append(f"{case}: exit code {code}, not {case.code}\n{case.worker.output}")
-    if case.row and harness.brief(case.job) != case.row:
-        problems.append(f"{case}: {harness.brief(case.job)}, not {case.row}")
+    if case.row and not harness.job_matches(case.job, **case.row):
+        problems.append(f"{case}: {harness.job(case.job)}, not {case.row}")
     if not case.delay[0] <= delay <= case.delay[1]:
         problems.append(f"{case}: exiting took {delay:.1f} s")
     worker_rows = harness.count("django_pgqueue_worker", "id = %s", case.worker.id)
@@ -126,7 +131,7 @@ def test_job_released_at_shutdown_is_claimed_immediately_without_using_attempt(
     assert harness.wait_note("started", job, count=2)["attempt"] == 1
     harness.open("end")
     assert harness.wait_state(job, "done")["worker_ids"] == [first.id, second.id]
-    assert harness.brief(job) == ("done", 2, 1)
+    harness.assert_job(job, state="done", generation=2, attempts=1)
     assert harness.failures(job) == []
 
 
@@ -151,7 +156,7 @@ def test_repeated_sigterm_does_not_abandon_running_jobs(harness: ProcessHarness,
     worker.send(TERM)
     harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -177,12 +182,14 @@ def test_draining_worker_claims_no_new_jobs(harness: ProcessHarness) -> None:
     harness.open("free a slot")
     harness.wait_state(second, "done")
     harness.assert_remains_true(
-        lambda: harness.brief(later) == ("ready", 0, 0), 0.5, "the job is not claimed"
+        lambda: harness.job_matches(later, state="ready", generation=0, attempts=0),
+        0.5,
+        "the job is not claimed",
     )
     harness.open("end")
     assert worker.wait() == 0
-    assert harness.brief(first) == ("done", 1, 1)
-    assert harness.brief(later) == ("ready", 0, 0)
+    harness.assert_job(first, state="done", generation=1, attempts=1)
+    harness.assert_job(later, state="ready", generation=0, attempts=0)
 
 
 @pytest.mark.slow
@@ -203,9 +210,8 @@ def test_sigterm_during_claim_leaves_no_job_running(harness: ProcessHarness, rou
         worker.send(TERM)
 
         assert worker.wait() == 0, f"seed {seed}\n{harness.logs()}"
-        row = harness.brief(job)
-        assert row in {("done", 1, 1), ("ready", 0, 0), ("ready", 1, 0)}, (
-            f"seed {seed}: {row}\n{harness.logs()}"
+        assert any(harness.job_matches(job, **row) for row in (DONE, UNCLAIMED, RELEASED)), (
+            f"seed {seed}: {harness.job(job)}\n{harness.logs()}"
         )
         assert harness.job(job)["lease_until"] is None
         harness.sql("DELETE FROM django_pgqueue_job")
@@ -226,16 +232,16 @@ def test_batch_worker_runs_due_jobs_and_exits(harness: ProcessHarness) -> None:
     }
 
     assert {queue: worker.wait() for queue, worker in workers.items()} == dict.fromkeys(workers, 0)
-    assert {harness.brief(job) for job in ready_jobs} == {("done", 1, 1)}
-    assert {harness.brief(job) for job in future} == {("scheduled", 0, 0)}
+    harness.assert_jobs(ready_jobs, state="done", generation=1, attempts=1)
+    harness.assert_jobs(future, state="scheduled", generation=0, attempts=0)
     assert harness.count("django_pgqueue_job", "queue = 'chain' AND state = 'done'") == 4
-    assert harness.brief(failing) == ("failed", 1, 1)
+    harness.assert_job(failing, state="failed", generation=1, attempts=1)
 
 
 def test_batch_worker_runs_due_scheduled_jobs(harness: ProcessHarness) -> None:
     job = harness.enqueue("noop", state="scheduled")
     assert harness.worker("--batch", wait=False).wait() == 0
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -250,7 +256,7 @@ def test_batch_worker_fails_job_whose_last_attempt_crashed(harness: ProcessHarne
         "the lease expires",
     )
     assert harness.worker("--batch", wait=False).wait() == 0
-    assert harness.brief(job) == ("failed", 1, 1)
+    harness.assert_job(job, state="failed", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -271,8 +277,12 @@ def test_worker_finishes_running_job_after_reaching_max_tasks(
     job = harness.enqueue("hold", "end")
     worker = harness.worker("--max-tasks", "1", "--concurrency", "1", "--shutdown-timeout", "0", wait=False)
     harness.wait_note("started", job, seconds=60)
-    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 0.5, "the job keeps running")
+    harness.assert_remains_true(
+        lambda: harness.job_matches(job, state="running", generation=1, attempts=1),
+        0.5,
+        "the job keeps running",
+    )
     harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.job(unknown)["attempts"] == 0

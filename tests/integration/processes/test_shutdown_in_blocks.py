@@ -25,8 +25,10 @@ def test_open_block_is_rolled_back_and_its_job_is_released(harness: ProcessHarne
     worker.stop()
     assert worker.wait() == 0, worker.output
 
-    assert [(harness.brief(job), harness.failures(job)) for job in jobs] == [(("ready", 1, 0), [])] * 5
-    assert (harness.brief(once), harness.failures(once)[0][1]) == (("failed", 1, 1), "interrupted")
+    harness.assert_jobs(jobs, state="ready", generation=1, attempts=0)
+    assert [harness.failures(job) for job in jobs] == [[]] * 5
+    harness.assert_job(once, state="failed", generation=1, attempts=1)
+    assert harness.failures(once)[0][1] == "interrupted"
     assert [note["job"] for note in harness.notes("job_failed")] == [once]
     assert harness.count("process_audit") == harness.count("django_pgqueue_rejection") == 0
     assert (worker.output.count("released to run again"), worker.output.count("failed permanently")) == (5, 1)
@@ -48,7 +50,8 @@ def test_block_is_rolled_back_without_terminating_a_session(harness: ProcessHarn
         )
         harness.wait_note("written", count=2)
         worker.stop()
-        assert (worker.wait(), [harness.brief(job) for job in jobs]) == (0, [("ready", 1, 0)] * 2)
+        assert worker.wait() == 0
+        harness.assert_jobs(jobs, state="ready", generation=1, attempts=0)
     finally:
         harness.sql(f"GRANT EXECUTE ON {functions} TO PUBLIC; DROP OWNED BY {role}; DROP ROLE {role}")
 
@@ -61,7 +64,8 @@ def test_child_that_holds_the_gil_in_a_block_is_killed_and_uses_an_attempt(harne
     worker.stop()
     assert worker.wait() == 0, worker.output
     harness.sql("SELECT FROM django_pgqueue_job FOR UPDATE")  # Waits until the block has ended.
-    assert (harness.brief(job), harness.count("process_audit")) == (("running", 1, 1), 0)
+    harness.assert_job(job, state="running", generation=1, attempts=1)
+    assert harness.count("process_audit") == 0
 
 
 @pytest.mark.slow
@@ -76,7 +80,8 @@ def test_job_that_loops_over_blocks_survives_more_deploys_than_it_has_attempts(
         worker = start_worker(harness, pool, 1, timeout=0.8)
         harness.wait_note("written", count=blocks + 1)
         worker.stop()
-        assert (worker.wait(), harness.brief(job)) == (0, ("ready", generation, 0))
+        assert worker.wait() == 0
+        harness.assert_job(job, state="ready", generation=generation, attempts=0)
     assert harness.failures(job) == harness.notes("skipped") == []
     blocks_before_signals = sum(not note["is_stopping"] for note in harness.notes("written"))
     assert harness.count("process_audit") > blocks_before_signals
@@ -108,7 +113,8 @@ def test_commit_that_is_under_way_keeps_its_result(harness: ProcessHarness, pool
     harness.sql("SELECT pg_advisory_unlock(1)")
     assert worker.wait() == 0, worker.output
 
-    assert (harness.brief(fenced), harness.brief(completed)) == (("ready", 1, 0), ("done", 1, 1))
-    assert harness.brief(outer) == ("ready", 1, 0)
+    harness.assert_job(fenced, state="ready", generation=1, attempts=0)
+    harness.assert_job(completed, state="done", generation=1, attempts=1)
+    harness.assert_job(outer, state="ready", generation=1, attempts=0)
     assert (harness.count("process_audit"), harness.count("django_pgqueue_rejection")) == (3, 0)
     assert worker.output.count("released to run again") == 3

@@ -211,7 +211,7 @@ def test_sentry_receives_one_event_per_failure(
         },
     )
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("failed", 2, 2)
+    harness.assert_job(job, state="failed", generation=2, attempts=2)
     assert "state=FAILED" in worker.output
     assert [event["level"] for event in sentry.events] == expected
     assert {event.get("transaction") for event in sentry.events} == {"tests.worker.tasks.fail_with_backoff"}

@@ -70,7 +70,7 @@ def test_permanent_failure_sends_one_email_with_traceback(
         },
     )
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("failed", 2, 2)
+    harness.assert_job(job, state="failed", generation=2, attempts=2)
     (file,) = (tmp_path / "mails").iterdir()
     mail = message_from_bytes(file.read_bytes(), policy=policy.default)
     assert mail["To"] == "anna@example.com"

@@ -37,7 +37,9 @@ def test_worker_records_and_logs_exceptions_that_cannot_be_formatted(
     for case, job in jobs.items():
         name = case[0]
         assert output.count(f"Job {job} (") == 1, case
-        assert harness.brief(job) == ("failed" if name in RECORDED else "done", 1, 1), case
+        harness.assert_job(
+            job, case, state="failed" if name in RECORDED else "done", generation=1, attempts=1
+        )
         if name in RECORDED:
             (failure,) = harness.sql("SELECT * FROM django_pgqueue_failure WHERE job_id = %s", job)
             assert failure["kind"] == "error", case

@@ -50,7 +50,7 @@ def test_error_saving_one_jobs_outcome_does_not_block_other_jobs(
     worker = trigger_harness.worker(*ONE_SLOT)
     for job in others:
         trigger_harness.wait_state(job, "done")
-    assert trigger_harness.brief(bad) == ("running", 1, 1)
+    trigger_harness.assert_job(bad, state="running", generation=1, attempts=1)
     message = f"Could not save the outcome of job {bad}: database error (not this row)"
     worker.wait_for(lambda: message in worker.output, what="the error is logged")
 

@@ -171,7 +171,7 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     assert {(row["state"], row["attempts"], row["worker_ids"][-1]) for row in rows} == {
         ("done", 1, second.id)
     }
-    assert harness.brief(long)[0] == "running"
+    harness.assert_job(long, state="running")
     assert first.returncode is None
     harness.open("end")
     harness.wait_state(long, "done")

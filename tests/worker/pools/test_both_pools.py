@@ -13,74 +13,60 @@ from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, enqu
 
 pytestmark = pytest.mark.compat
 
+DONE = {"state": "done", "generation": 1, "attempts": 1}
+DONE_AFTER_RETRY = {"state": "done", "generation": 2, "attempts": 2}
+DONE_AFTER_SNOOZE = {"state": "done", "generation": 2, "attempts": 1}
+FAILED = {"state": "failed", "generation": 1, "attempts": 1}
+
+# Each case has the task with its arguments, the job's final row, and its failures.
 OUTCOME_CASES = {
-    "add": (("add", 1, 2), ("done", 1, 1), []),
-    "fails and is tried again": (
-        ("fail_first",),
-        ("done", 2, 2),
-        [(1, "error", f"{TASKS}.Deliberate")],
-    ),
-    "raises Retry": (("try_again_once",), ("done", 2, 2), [(1, "error", f"{TASKS}.Deliberate")]),
+    "add": (("add", 1, 2), DONE, []),
+    "fails and is tried again": (("fail_first",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),
+    "raises Retry": (("try_again_once",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),
     "most specific exception class disables retries": (
         ("raise_key_error",),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "builtins.KeyError")],
     ),
     "retried after timeout": (
         ("spin_the_first_time",),
-        ("done", 2, 2),
+        DONE_AFTER_RETRY,
         [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")],
     ),
-    "snoozes": (("snooze_first",), ("done", 2, 1), []),
-    "SystemExit": (
-        ("raise_or_return_object", "SystemExit"),
-        ("failed", 1, 1),
-        [(1, "error", "builtins.SystemExit")],
-    ),
+    "snoozes": (("snooze_first",), DONE_AFTER_SNOOZE, []),
+    "SystemExit": (("raise_or_return_object", "SystemExit"), FAILED, [(1, "error", "builtins.SystemExit")]),
     "KeyboardInterrupt": (
         ("raise_or_return_object", "KeyboardInterrupt"),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "builtins.KeyboardInterrupt")],
     ),
-    "bare": (("raise_or_return_object", "Bare"), ("failed", 1, 1), [(1, "error", f"{TASKS}.Bare")]),
+    "bare": (("raise_or_return_object", "Bare"), FAILED, [(1, "error", f"{TASKS}.Bare")]),
     "CancelledError": (
         ("raise_or_return_object", "CancelledError"),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "asyncio.exceptions.CancelledError")],
     ),
-    "unserialisable": (
-        ("raise_or_return_object", "object"),
-        ("failed", 1, 1),
-        [(1, "error", "builtins.TypeError")],
-    ),
+    "unserialisable": (("raise_or_return_object", "object"), FAILED, [(1, "error", "builtins.TypeError")]),
     "async SystemExit": (
         ("araise_or_return_object", "SystemExit"),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "builtins.SystemExit")],
     ),
     "async CancelledError": (
         ("araise_or_return_object", "CancelledError"),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "asyncio.exceptions.CancelledError")],
     ),
     "async unserialisable": (
         ("araise_or_return_object", "object"),
-        ("failed", 1, 1),
+        FAILED,
         [(1, "error", "builtins.TypeError")],
     ),
-    "no such task": (("gone",), ("failed", 1, 1), [(1, "error", "builtins.ImportError")]),
-    "completes itself, then fails": (("complete_and_fail",), ("done", 1, 1), []),
-    "fails inside a fence": (
-        ("fence_and_fail",),
-        ("failed", 1, 1),
-        [(1, "error", f"{TASKS}.Deliberate")],
-    ),
-    "transactional": (
-        ("write_and_fail_first",),
-        ("done", 2, 2),
-        [(1, "error", f"{TASKS}.Deliberate")],
-    ),
-    "sends once": (("send_once",), ("done", 2, 2), [(1, "error", f"{TASKS}.Deliberate")]),
+    "no such task": (("gone",), FAILED, [(1, "error", "builtins.ImportError")]),
+    "completes itself, then fails": (("complete_and_fail",), DONE, []),
+    "fails inside a fence": (("fence_and_fail",), FAILED, [(1, "error", f"{TASKS}.Deliberate")]),
+    "transactional": (("write_and_fail_first",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),
+    "sends once": (("send_once",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),
 }
 
 
@@ -89,7 +75,7 @@ def test_every_outcome_is_recorded_and_worker_continues(
 ) -> None:
     jobs = {}
     for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
-        columns = {} if expected[1] > 1 else {"max_attempts": 1}
+        columns = {} if expected["generation"] > 1 else {"max_attempts": 1}
         jobs[name] = enqueue(harness, task, *args, **columns)
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}}
@@ -100,12 +86,9 @@ def test_every_outcome_is_recorded_and_worker_continues(
             lambda: f"{harness.states()}\n{harness.logs()}",
         )
 
-    wrong = {
-        name: (harness.brief(job), harness.failures(job))
-        for name, job in jobs.items()
-        if (harness.brief(job), harness.failures(job)) != OUTCOME_CASES[name][1:]
-    }
-    assert wrong == {}
+    for name, (_, expected, failures) in OUTCOME_CASES.items():
+        harness.assert_job(jobs[name], name, **expected)
+        assert harness.failures(jobs[name]) == failures, name
     assert harness.job(jobs["add"])["result"]["sum"] == 3
     assert (harness.job(jobs["add"])["result"]["pid"] == worker.pid) is (pool == "threads")
     assert harness.job(jobs["completes itself, then fails"])["result"] == "by itself"
@@ -165,7 +148,7 @@ def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: S
     harness.wait(
         lambda: (1, 2, "renew", "superseded") in harness.rejections(job), "the rejection is saved", 5
     )
-    assert harness.brief(job)[1] == 2
+    harness.assert_job(job, generation=2)
 
 
 def test_timed_out_job_fails_promptly_and_frees_its_slot(
@@ -190,7 +173,7 @@ def test_timed_out_job_fails_promptly_and_frees_its_slot(
     if pool == "threads":  # a child process is dead by then
         harness.wait_note("late", late["sleep_too_long"])
     assert get_effects(harness, late["sleep_too_long"]) == []
-    assert {harness.brief(job) for job in late.values()} == {("failed", 1, 1)}
+    harness.assert_jobs(late.values(), state="failed", generation=1, attempts=1)
     worker.stop()
     assert worker.wait() == 0, worker.output
 

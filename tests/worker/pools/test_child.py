@@ -25,7 +25,7 @@ def test_killing_the_parent_leaves_no_child_behind(harness: ProcessHarness) -> N
     worker.kill()
     gone, alive = psutil.wait_procs(descendants, timeout=5)
     assert alive == []
-    assert harness.brief(job) == ("running", 1, 1)  # Until the lease expires.
+    harness.assert_job(job, state="running", generation=1, attempts=1)  # Until the lease expires.
 
 
 @pytest.mark.slow
@@ -37,10 +37,14 @@ def test_sigint_to_process_group_shuts_down_gracefully(harness: ProcessHarness) 
     descendants = psutil.Process(worker.pid).children(recursive=True)
     os.killpg(worker.pid, signal.SIGINT)
     worker.wait_for(lambda: "Stopping" in worker.output)
-    harness.assert_remains_true(lambda: harness.brief(job) == ("running", 1, 1), 0.3, "the job keeps running")
+    harness.assert_remains_true(
+        lambda: harness.job_matches(job, state="running", generation=1, attempts=1),
+        0.3,
+        "the job keeps running",
+    )
     harness.open("end")
     assert worker.wait() == 0, worker.output
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.failures(job) == []
     assert psutil.wait_procs(descendants, timeout=5)[1] == []
 

@@ -100,7 +100,7 @@ def test_invalid_message_kills_only_the_child_that_sent_it(harness: ProcessHarne
         assert "communication error" in row["message"]
     harness.open("other")
     harness.wait_state(other, "done")
-    assert harness.brief(other) == ("done", 1, 1)
+    harness.assert_job(other, state="done", generation=1, attempts=1)
     assert worker.returncode is None
 
 
@@ -150,7 +150,7 @@ def test_pool_thread_crash_ends_job_whose_start_was_not_reported(
     )
     job = harness.enqueue("hold", "never", max_attempts=max_attempts)
     assert worker.wait(60) == 1
-    assert harness.brief(job)[0] == state
+    harness.assert_job(job, state=state)
 
 
 @pytest.mark.slow

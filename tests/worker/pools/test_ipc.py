@@ -121,11 +121,11 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
         assert [harness.wait_state(job, "done")["attempts"] for job in large] == [1, 1]
         assert not is_running(idle)
         wait_renewed_twice(harness, held)
-        assert harness.brief(held) == ("running", 1, 1)
+        harness.assert_job(held, state="running", generation=1, attempts=1)
 
         elapsed = stop_and_assert_no_children(harness, worker)
         assert 0.9 < elapsed < 1 + 5
-        assert harness.brief(held) == ("ready", 1, 0)
+        harness.assert_job(held, state="ready", generation=1, attempts=0)
         assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
@@ -136,7 +136,7 @@ def test_jobs_waiting_behind_long_job_run_in_another_child(harness: ProcessHarne
         long, *short = enqueue_together(harness, ("hold", "end"), *[("add", 1, 2)] * 30)
     for job in short:
         harness.wait_state(job, "done")
-    assert harness.brief(long)[0] == "running"
+    harness.assert_job(long, state="running")
     rows = [harness.job(job) for job in short]
     assert {row["attempts"] for row in rows} == {1}
     assert harness.wait_note("started", long)["pid"] not in {row["result"]["pid"] for row in rows}
@@ -160,8 +160,8 @@ def test_child_crash_does_not_use_attempts_of_unstarted_jobs(harness: ProcessHar
     for each in (job, *behind):
         harness.wait_state(each, "done")
     assert [kind for _, kind, _ in harness.failures(job)] == ["crashed"]
-    assert harness.brief(job)[2] == 2
-    assert {harness.brief(each)[2] for each in behind} == {1}
+    harness.assert_job(job, attempts=2)
+    harness.assert_jobs(behind, attempts=1)
     assert {len(harness.failures(each)) for each in behind} == {0}
     assert len(harness.notes("started", job)) == 2
     assert harness.count("django_pgqueue_rejection") == 0
@@ -180,7 +180,7 @@ def test_jobs_done_before_child_crash_do_not_run_again(harness: ProcessHarness) 
     crashing = jobs.pop(8)
     assert [kind for _, kind, _ in harness.failures(crashing)] == ["crashed"]
     assert {len(harness.notes("started", job)) for job in jobs} == {1}
-    assert {harness.brief(job)[2] for job in jobs} == {1}
+    harness.assert_jobs(jobs, attempts=1)
     assert harness.count("django_pgqueue_failure") == 1
     assert harness.count("django_pgqueue_rejection") == 0
     stop_and_assert_no_children(harness, worker)
@@ -196,7 +196,7 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     worker.wait_for(lambda: "was killed by SIGKILL" in worker.output, what="the parent has noticed")
     harness.wait_state(enqueue(harness, "add", 1, 2), "done")
     stop_and_assert_no_children(harness, worker)  # Flush any pending writes.
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.job(job)["result"] == "by itself"
     assert get_effects(harness, job) == ["generation 1"]
     assert len(harness.notes("started", job)) == 1
@@ -211,10 +211,10 @@ def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -
     moments = [note["at"] for note in harness.notes("refused")]
     assert min(later - earlier for earlier, later in pairwise(moments)) > 1
     assert "Could not start a child process ([Errno" in worker.output
-    assert harness.brief(job) == ("ready", 0, 0)
+    harness.assert_job(job, state="ready", generation=0, attempts=0)
     harness.open("children")
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     harness.wait(lambda: len(get_pool_children(worker)) == 2, "every child is there")
     stop_and_assert_no_children(harness, worker)
 
@@ -230,8 +230,8 @@ def test_jobs_behind_job_that_freezes_its_child_run_in_another_child(
     harness.wait_note("started", stuck)
     for job in behind:
         harness.wait_state(job, "done")
-    assert {harness.brief(job)[2] for job in behind} == {1}
-    assert harness.brief(stuck) == ("running", 1, 1)
+    harness.assert_jobs(behind, attempts=1)
+    harness.assert_job(stuck, state="running", generation=1, attempts=1)
     assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
 
 
@@ -242,7 +242,7 @@ def test_slow_signal_receivers_do_not_cause_job_timeouts(harness: ProcessHarness
     jobs = [enqueue(harness, "add", 1, number) for number in range(6)]
     for job in jobs:
         harness.wait_state(job, "done", seconds=60)
-        assert harness.brief(job)[2] == 1
+        harness.assert_job(job, attempts=1)
     assert harness.count("django_pgqueue_failure") == 0
 
 
@@ -289,7 +289,7 @@ def test_worker_stops_waiting_for_child_processes_that_hang_or_fail_to_start(
         jobs = [enqueue(harness, "add", 1, 2) for _ in range(4)]
         for job in jobs:
             harness.wait_state(job, "done")
-            assert harness.brief(job)[2] == 1
+            harness.assert_job(job, attempts=1)
         harness.wait(
             lambda: not any(is_running(child.pid) for child in stopped), "the suspended children are killed"
         )

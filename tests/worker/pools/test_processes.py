@@ -51,7 +51,7 @@ def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harnes
         assert not is_alive(first["pid"])
         assert code in worker.output
 
-    assert harness.brief(other) == ("running", 1, 1)
+    harness.assert_job(other, state="running", generation=1, attempts=1)
     harness.open("end")
     assert harness.wait_state(other, "done")["generation"] == 1
     assert harness.count("django_pgqueue_rejection") == 0
@@ -110,9 +110,9 @@ def test_job_holding_gil_in_child_keeps_its_lease(harness: ProcessHarness) -> No
     harness.wait_note("started", job)
     harness.worker("--lease", "2", "--queue-name", "held", name="thief", wait=False)
     harness.wait_state(enqueue(harness, "add", 1, 2), "done")
-    assert harness.brief(job) == ("running", 1, 1)
+    harness.assert_job(job, state="running", generation=1, attempts=1)
     harness.wait_state(job, "done")
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.job(job)["worker_ids"] == [worker.id]
     assert harness.job(job)["result"] == "kept"
     assert harness.count("django_pgqueue_rejection") == 0
@@ -156,14 +156,16 @@ def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHar
     harness.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
     harness.assert_remains_true(
-        lambda: harness.brief(job) == ("ready", 0, 0), 2.0, "without children nothing is claimed"
+        lambda: harness.job_matches(job, state="ready", generation=0, attempts=0),
+        2.0,
+        "without children nothing is claimed",
     )
     rate = (len(log.read_text()) - before) / (time.monotonic() - start_time)
     assert rate < 3, f"{rate:.1f} starts a second"
     assert worker.returncode is None
     broken.unlink()
     harness.wait_state(job, "done", 20)
-    assert harness.brief(job) == ("done", 1, 1)
+    harness.assert_job(job, state="done", generation=1, attempts=1)
 
 
 @pytest.mark.slow
@@ -172,7 +174,7 @@ def test_child_is_replaced_after_max_tasks_per_child(harness: ProcessHarness) ->
     jobs = [harness.enqueue("leak", 0) for _ in range(6)]
     ran_in = Counter(harness.wait_state(job, "done", seconds=60)["result"] for job in jobs)
     assert max(ran_in.values()) <= 2
-    assert [harness.brief(job)[2] for job in jobs] == [1] * 6
+    harness.assert_jobs(jobs, attempts=1)
     assert "Starting a replacement" not in worker.output
     worker.stop()
     assert worker.wait(60) == 0
