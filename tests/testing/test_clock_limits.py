@@ -37,13 +37,13 @@ def fast() -> None: ...
 def with_concurrency_and_rate() -> None: ...
 
 
-def enqueue(task_to_enqueue: object, count: int) -> None:
+def enqueue_repeatedly(task_to_enqueue: object, count: int) -> None:
     for _ in range(count):
         task_to_enqueue.enqueue()  # type: ignore[attr-defined]
 
 
 def test_active_jobs_never_exceed_concurrency_limit() -> None:
-    enqueue(count_active_jobs, 5)
+    enqueue_repeatedly(count_active_jobs, 5)
     active_counts = [attempt.value for attempt in run_jobs().done]
     assert (len(active_counts), max(active_counts)) == (5, 2)
 
@@ -60,7 +60,7 @@ def test_retried_job_runs_before_later_blocked_jobs() -> None:
 
 
 def test_rate_limit_unblocks_jobs_as_simulated_time_advances() -> None:
-    enqueue(twice_a_minute, 6)
+    enqueue_repeatedly(twice_a_minute, 6)
     assert len(run_jobs()) == 1
     assert "5 job(s) waiting. The next is blocked by the limit 'tests.testing.tasks.twice_a_minute'" in str(
         run_jobs()
@@ -71,14 +71,14 @@ def test_rate_limit_unblocks_jobs_as_simulated_time_advances() -> None:
 
 def test_rate_limit_refills_from_simulated_time() -> None:
     twice_a_minute.using(run_after=timedelta(hours=1)).enqueue(1)
-    enqueue(twice_a_minute, 2)
+    enqueue_repeatedly(twice_a_minute, 2)
     assert len(run_jobs(at=timedelta(hours=1) - timedelta(seconds=10))) == 2
-    enqueue(twice_a_minute, 2)
+    enqueue_repeatedly(twice_a_minute, 2)
     assert [attempt.args for attempt in run_jobs(at=timedelta(hours=1))] == [[], [], [1]]
 
 
 def test_real_elapsed_time_does_not_refill_rate_limit() -> None:
-    enqueue(fast, 8)
+    enqueue_repeatedly(fast, 8)
     assert len(run_jobs()) == 3
     assert not LimitState.objects.filter(
         refilled_at__year__gt=Job.objects.latest("pk").enqueued_at.year
@@ -87,7 +87,7 @@ def test_real_elapsed_time_does_not_refill_rate_limit() -> None:
 
 
 def test_concurrency_and_rate_limits_apply_together() -> None:
-    enqueue(with_concurrency_and_rate, 7)
+    enqueue_repeatedly(with_concurrency_and_rate, 7)
     assert len(run_jobs()) == 5
     assert len(run_jobs(until_idle=True, at=MINUTE)) == 1
 

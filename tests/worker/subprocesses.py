@@ -16,11 +16,6 @@ LONG_LEASE_FLAGS = ("--lease", "60")  # far more than a test takes
 StartWorker = Callable[..., Worker]
 
 
-def enqueue(harness: ProcessHarness, task: str, *args: object, **columns: object) -> int:
-    """Enqueue a task from the `TASKS` module and return the job ID."""
-    return harness.enqueue(f"{TASKS}.{task}", *args, **columns)
-
-
 def enqueue_with_followers(harness: ProcessHarness, task: str, args: list[object], *, behind: int) -> int:
     """Enqueue a job followed by `behind` jobs of the `mark` task, and return the first ID.
 

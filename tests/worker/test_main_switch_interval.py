@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.harness import ProcessHarness
 from tests.worker.batches import run_worker
-from tests.worker.subprocesses import enqueue
+from tests.worker.subprocesses import TASKS
 from tests.worker.tasks import get_switch_interval
 
 pytestmark = pytest.mark.threads
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.threads
 def test_switch_interval_in_a_job(
     harness: ProcessHarness, flags: list[str], faults: str, seconds: float
 ) -> None:
-    job = enqueue(harness, "get_switch_interval")
+    job = harness.enqueue(f"{TASKS}.get_switch_interval")
     harness.worker(*flags, faults=faults, wait=False)
     assert harness.wait_state(job, "done")["result"] == pytest.approx(seconds, abs=2e-6)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.subprocesses import LONG_LEASE_FLAGS, StartWorker, enqueue
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker
 
 
 @pytest.mark.slow
@@ -15,8 +15,8 @@ def test_signals_are_sent_for_jobs_finishing_during_shutdown(
 ) -> None:
     """Include a slow receiver and a failed job. In the process pool, a child sends the signals."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", faults="finished")
-    done = [enqueue(harness, "hold", "end") for _ in range(2)]
-    failed = enqueue(harness, "hold_and_fail", "end", max_attempts=1)
+    done = [harness.enqueue(f"{TASKS}.hold", "end") for _ in range(2)]
+    failed = harness.enqueue(f"{TASKS}.hold_and_fail", "end", max_attempts=1)
     for job in (*done, failed):
         harness.wait_note("started", job)
     worker.stop()
@@ -38,7 +38,7 @@ def test_task_finished_is_sent_before_next_job_finishes(harness: ProcessHarness,
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "1", "--shutdown-timeout", "0", faults="finished,slow-announcer"
     )
-    first, second = (enqueue(harness, "hold", gate) for gate in ("first", "never"))
+    first, second = (harness.enqueue(f"{TASKS}.hold", gate) for gate in ("first", "never"))
     harness.wait_note("started", first)
     harness.open("first")
     harness.wait_note("finished", first)
@@ -56,7 +56,7 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
     harness: ProcessHarness, start: StartWorker, signal: str
 ) -> None:
     start("--lease", "3", "--concurrency", "3", faults=f"block-{signal}")
-    lost, held = (enqueue(harness, "hold", gate) for gate in ("lost", "held"))
+    lost, held = (harness.enqueue(f"{TASKS}.hold", gate) for gate in ("lost", "held"))
     for job in (lost, held):
         harness.wait_note("started", job)
     harness.sql(
@@ -68,7 +68,7 @@ def test_blocked_receiver_does_not_delay_jobs_or_lease_renewal(
         harness.open("lost")
     harness.wait_note("blocks")
     before = harness.job(held)["lease_until"]
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     harness.wait(lambda: harness.job(held)["lease_until"] > before, "its lease is renewed")
     for gate in ("receivers", "lost", "held"):
         harness.open(gate)

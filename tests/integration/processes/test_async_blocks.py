@@ -3,15 +3,12 @@
 import pytest
 
 from django_pgqueue import operations
-from tests.integration.processes import async_block_tasks
 from tests.integration.processes.workers import pools, start_worker
 from tests.support.harness import ProcessHarness
 
+TASKS = "tests.integration.processes.async_block_tasks"
+
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("audit_table")]
-
-
-def enqueue(harness: ProcessHarness, task: str, *args: object, max_attempts: int = 2) -> int:
-    return harness.enqueue(f"{async_block_tasks.__name__}.{task}", *args, max_attempts=max_attempts)
 
 
 def get_written_numbers(harness: ProcessHarness, job: int) -> list[int]:
@@ -29,7 +26,7 @@ def assert_only_second_generation_commits(harness: ProcessHarness, job: int) -> 
 def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
     harness: ProcessHarness, pool: str
 ) -> None:
-    job = enqueue(harness, "save_items_concurrently", 200)
+    job = harness.enqueue(f"{TASKS}.save_items_concurrently", 200, max_attempts=2)
     start_worker(harness, pool, 1)
     harness.wait_state(job, "done")
     committed = [number for number in range(1, 201) if number % 3]
@@ -42,7 +39,7 @@ def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
 @pools
 def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, pool: str) -> None:
     stalls = ("in a query", "until cancelled", "at a gate")
-    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in stalls]
+    jobs = [harness.enqueue(f"{TASKS}.stall_in_first_completion", where, max_attempts=2) for where in stalls]
     _, resumed, terminated = jobs
     start_worker(harness, pool, 3, settings={"tasks": {"TIMEOUT": 3, "TIMEOUT_GRACE": 2}})
     assert harness.wait_note("raised", resumed)["exception"] == "JobTimeout"
@@ -59,7 +56,10 @@ def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, p
 @pytest.mark.slow
 @pools
 def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarness, pool: str) -> None:
-    jobs = [enqueue(harness, "stall_in_first_completion", where) for where in ("in a query", "at a gate")]
+    jobs = [
+        harness.enqueue(f"{TASKS}.stall_in_first_completion", where, max_attempts=2)
+        for where in ("in a query", "at a gate")
+    ]
     old_worker = start_worker(harness, pool, 2)
     harness.wait_note("written", count=2)
     start_worker(harness, pool, 1)
@@ -74,7 +74,7 @@ def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarnes
 @pytest.mark.slow
 @pytest.mark.parametrize("exception", ["JobTimeout", "JobCancelled"])
 def test_check_stops_a_loop_inside_sync_to_async(harness: ProcessHarness, exception: str) -> None:
-    job = enqueue(harness, "loop_with_checks", max_attempts=1)
+    job = harness.enqueue(f"{TASKS}.loop_with_checks", max_attempts=1)
     timeout = 1 if exception == "JobTimeout" else 60
     start_worker(harness, "threads", 2, settings={"tasks": {"TIMEOUT": timeout, "TIMEOUT_GRACE": 0}})
     harness.wait_note("started", job)

@@ -1,6 +1,5 @@
 """Prefetch, fairness and crash recovery, with real workers and signals."""
 
-import json
 from datetime import timedelta
 
 import pytest
@@ -20,16 +19,12 @@ def start_worker(harness: ProcessHarness, *flags: str) -> Worker:
     return harness.worker("--lease", str(LEASE_SECONDS), "--interval", "1", *flags)
 
 
-def enqueue(harness: ProcessHarness, count: int, task: str, *args: object, **columns: object) -> None:
-    harness.enqueue_many(task, count, payload=json.dumps({"args": args, "kwargs": {}}), **columns)
-
-
 def start_prefetching_worker(
     harness: ProcessHarness, count: int, task: str, *flags: str, **columns: object
 ) -> Worker:
     """Start a worker whose prefetch grows on empty jobs, until jobs of `task` fill its slots and wait for "gate"."""
     with harness.after_short_jobs(2000):
-        enqueue(harness, count, task, "gate", **columns)
+        harness.enqueue_many(task, count, args=["gate"], **columns)
     worker = start_worker(harness, *flags)
     harness.wait_note("started", count=SLOTS)
     harness.wait_all_done(2000)
@@ -79,7 +74,7 @@ def test_queue_backlog_does_not_delay_recovery_of_crashed_workers_jobs(
     job_id = harness.enqueue("hold_first", "never", priority=100, max_attempts=max_attempts)
     victim = start_worker(harness, "--concurrency", "1")
     harness.wait_note("started", job_id)
-    enqueue(harness, 10_000, "nap", 0.01)
+    harness.enqueue_many("nap", 10_000, args=[0.01])
     start_worker(harness, "--pool", pool)
     harness.wait_all_done(50)
     victim.kill()
@@ -194,10 +189,10 @@ def test_backlog_in_one_queue_does_not_starve_another_queue(
     harness: ProcessHarness, pool: str, concurrency: int | None, max_attempts: int
 ) -> None:
     harness.sql("INSERT INTO django_pgqueue_queue (name, concurrency) VALUES ('reports', %s)", concurrency)
-    enqueue(harness, 5000, "nap", 0.01)
+    harness.enqueue_many("nap", 5000, args=[0.01])
     start_worker(harness, "--pool", pool)
     harness.wait_all_done(100)
-    enqueue(harness, 20, "nap", 0.01, queue="reports", max_attempts=max_attempts)
+    harness.enqueue_many("nap", 20, args=[0.01], queue="reports", max_attempts=max_attempts)
     harness.wait(lambda: harness.count(JOBS, "queue = 'reports' AND state = 'done'") == 20, harness.logs)
     assert harness.states().get("ready", 0) > 2500
 

@@ -9,7 +9,7 @@ from tests.support.harness import ProcessHarness
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 
 
-def enqueue(
+def enqueue_blocked_jobs(
     harness: ProcessHarness, number: int, concurrency: int, *, lock_count: int | None = None, key: str = "key"
 ) -> None:
     """Insert blocked jobs with one limit key. Each job takes one of `lock_count` advisory locks."""
@@ -34,7 +34,7 @@ def test_twelve_workers_never_exceed_concurrency_limit(harness: ProcessHarness) 
     workers = [harness.worker(*flags, faults="rare-flushes", wait=False) for _ in range(12)]
     harness.wait(lambda: harness.count("django_pgqueue_worker") == 12, "all workers have registered", 300)
     for done, concurrency in enumerate((1, 2, 5), 1):
-        enqueue(harness, 300, concurrency, key=f"key {concurrency}")
+        enqueue_blocked_jobs(harness, 300, concurrency, key=f"key {concurrency}")
         harness.sql("NOTIFY django_pgqueue_blocked")
         harness.wait_all_done(done * 300, 300)
     assert harness.notes("too many") == []
@@ -95,7 +95,7 @@ def test_concurrency_limit_applies_under_repeatable_read(harness: ProcessHarness
         harness.worker(*flags, settings={"isolation": "REPEATABLE_READ"}, wait=False) for _ in range(3)
     ]
     harness.wait_until_registered(*workers)
-    enqueue(harness, 300, 2)
+    enqueue_blocked_jobs(harness, 300, 2)
     harness.wait_all_done(300)
     assert harness.notes("too many") == []
     for worker in workers:

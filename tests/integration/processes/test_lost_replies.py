@@ -97,9 +97,8 @@ def test_worker_whose_claim_rolled_back_leaves_job_to_its_new_owner(
     trap.drop()
     second = harness.worker(*LONG_LEASE)
     harness.wait_note("started", job)
-    harness.assert_job(
-        job, state="running", generation=1, attempts=1
-    )  # generation 1, as the first worker's would have been
+    # The first worker's claim would have had the same generation.
+    harness.assert_job(job, state="running", generation=1, attempts=1)
     proxy.refusing = False
     first.wait_for(
         lambda: "The database is available again" in first.output, what="the worker has reconnected"

@@ -13,19 +13,6 @@ def update_queue(harness: ProcessHarness, queue: str, **columns: object) -> None
     harness.sql("NOTIFY django_pgqueue_queue_changed")
 
 
-def enqueue(harness: ProcessHarness, number: int, lock_count: int, queue: str) -> None:
-    """Insert jobs that each take one of `lock_count` advisory locks."""
-    harness.sql(
-        "INSERT INTO django_pgqueue_job (task, payload, queue) "
-        "SELECT 'tests.integration.processes.tasks.hold_advisory_lock',"
-        " jsonb_build_object('args', jsonb_build_array(%s::int), 'kwargs', '{}'::jsonb), %s"
-        " FROM generate_series(1, %s)",
-        lock_count,
-        queue,
-        number,
-    )
-
-
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> None:
@@ -35,7 +22,7 @@ def test_ten_workers_never_exceed_queue_concurrency(harness: ProcessHarness) -> 
     workers = [harness.worker("--lease", "5", "--interval", "1", wait=False) for _ in range(10)]
     harness.wait(lambda: harness.count("django_pgqueue_worker") == 10, "all workers have registered", 300)
     for done, (queue, concurrency) in enumerate((("one", 1), ("two", 2), ("five", 5)), 1):
-        enqueue(harness, 200, concurrency, queue)
+        harness.enqueue_many("hold_advisory_lock", 200, args=[concurrency], queue=queue)
         harness.enqueue_many("noop", 100)  # In a queue without a limit.
         harness.sql("NOTIFY django_pgqueue_ready")
         if queue == "two":

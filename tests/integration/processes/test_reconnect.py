@@ -10,6 +10,8 @@ from testproject.lab.servers import Server
 from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness, Worker
 
+TASKS = "tests.integration.processes.reconnect_tasks"
+
 pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
@@ -18,13 +20,8 @@ def written_table(isolated_harness: ProcessHarness) -> None:
     isolated_harness.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
 
 
-def enqueue(harness: ProcessHarness, name: str, *args: object, max_attempts: int = 1) -> int:
-    path = f"tests.integration.processes.reconnect_tasks.{name}"
-    return harness.enqueue(path, *args, max_attempts=max_attempts)
-
-
 def start(harness: ProcessHarness, name: str, *args: object, max_attempts: int = 1) -> int:
-    job = enqueue(harness, name, *args, max_attempts=max_attempts)
+    job = harness.enqueue(f"{TASKS}.{name}", *args, max_attempts=max_attempts)
     harness.wait_note("started", job)
     return job
 
@@ -124,7 +121,7 @@ def test_job_context_methods_wait_for_database_when_using_connection_pool(isolat
 def test_transactional_task_waits_for_the_database(isolated_harness, server):
     worker = start_worker(isolated_harness)
     with read_only(isolated_harness, server):
-        jobs = [enqueue(isolated_harness, "transactional")]
+        jobs = [isolated_harness.enqueue(f"{TASKS}.transactional", max_attempts=1)]
         enter_blocks(isolated_harness, worker, jobs)
     assert_done_in_first_attempt(isolated_harness, jobs)
 
@@ -161,7 +158,7 @@ def test_attempt_fails_instead_of_replacing_a_changed_session(isolated_harness, 
     assert harness.count("django_pgqueue_failure", "traceback LIKE %s", "%may have changed its session%") == 7
     assert harness.count("django_pgqueue_effect") == 1  # The side effect of save_effect() has happened.
 
-    later_jobs = [enqueue(harness, "enter", "complete") for _ in range(7)]
+    later_jobs = [harness.enqueue(f"{TASKS}.enter", "complete", max_attempts=1) for _ in range(7)]
     for job in later_jobs:
         harness.wait_state(job, "done")
     assert (harness.count("written"), harness.count("acme.written")) == (0, 7)
@@ -172,7 +169,9 @@ def test_changed_session_on_read_only_server_fails_the_attempt(isolated_harness,
     start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
     isolated_harness.open("enter")
     with read_only(isolated_harness, server):
-        isolated_harness.wait_state(enqueue(isolated_harness, "enter", "complete"), "failed")
+        isolated_harness.wait_state(
+            isolated_harness.enqueue(f"{TASKS}.enter", "complete", max_attempts=1), "failed"
+        )
     assert isolated_harness.count("django_pgqueue_failure", "traceback LIKE %s", "%changed its session%") == 1
 
 
@@ -182,7 +181,7 @@ def test_transactional_task_is_postponed_if_changed_session_is_lost_before_it_st
 ):
     worker = start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE)
     with read_only(isolated_harness, server):
-        job = enqueue(isolated_harness, "transactional")
+        job = isolated_harness.enqueue(f"{TASKS}.transactional", max_attempts=1)
         worker.wait_for(lambda: "released to run again" in worker.output, what="the job is postponed")
     assert isolated_harness.wait_state(job, "done")["attempts"] == 1
     assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
@@ -206,7 +205,10 @@ def test_closing_a_changed_session_never_commits_on_another(isolated_harness, te
     start_worker(isolated_harness, tasks=SCHEMA_MIDDLEWARE, database={"CONN_MAX_AGE": 0})
     for only_if_old, state in [(False, "failed"), (True, "done")]:
         isolated_harness.wait_state(
-            enqueue(isolated_harness, "complete_after_closing_connection", only_if_old), state
+            isolated_harness.enqueue(
+                f"{TASKS}.complete_after_closing_connection", only_if_old, max_attempts=1
+            ),
+            state,
         )
     assert (isolated_harness.count("written"), isolated_harness.count("acme.written")) == (0, 1)
     (failure,) = isolated_harness.sql("SELECT message FROM django_pgqueue_failure")
@@ -220,7 +222,7 @@ def test_task_cannot_query_after_completion_if_its_changed_session_is_lost_in_th
 ):
     worker = start_proxied_worker(isolated_harness, proxy, settings={"tasks": SCHEMA_MIDDLEWARE})
     trap = proxy.set_trap("INSERT INTO written", at="reply")
-    job = enqueue(isolated_harness, "write_after_completion")
+    job = isolated_harness.enqueue(f"{TASKS}.write_after_completion", max_attempts=1)
     assert trap.caught.wait(60)
     trap.drop()
     worker.wait_for(lambda: "may have changed its session" in worker.output, what="the query has failed")
@@ -279,7 +281,9 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
     started = start(isolated_harness, "enter", "complete")
     isolated_harness.wait(lambda: bool(isolated_harness.sessions(worker, "loop")), "the loop is connected")
     with jobs_disconnected(isolated_harness, server):
-        unstarted = enqueue(isolated_harness, "transactional")  # It waits before its function starts.
+        unstarted = isolated_harness.enqueue(
+            f"{TASKS}.transactional", max_attempts=1
+        )  # It waits before its function starts.
         enter_blocks(isolated_harness, worker, [started, unstarted])
         worker.stop()
         isolated_harness.wait(
@@ -300,7 +304,10 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
 def test_job_timeout_interrupts_wait_for_database(isolated_harness, server, pool):
     worker = start_worker(isolated_harness, pool, tasks={"TIMEOUT": 2, "TIMEOUT_GRACE": 5})
     with read_only(isolated_harness, server):
-        jobs = [enqueue(isolated_harness, name, "complete") for name in ("enter", "aenter")]
+        jobs = [
+            isolated_harness.enqueue(f"{TASKS}.{name}", "complete", max_attempts=1)
+            for name in ("enter", "aenter")
+        ]
         enter_blocks(isolated_harness, worker, jobs)
         for job in jobs:
             isolated_harness.wait_state(job, "failed")
@@ -325,7 +332,7 @@ def test_asyncio_timeout_interrupts_wait_for_database_in_aonce(isolated_harness,
 @pools
 def test_transactional_task_fails_if_it_runs_rollback_in_raw_sql(isolated_harness, pool):
     start_worker(isolated_harness, pool)
-    job = enqueue(isolated_harness, "roll_back")
+    job = isolated_harness.enqueue(f"{TASKS}.roll_back", max_attempts=1)
     isolated_harness.wait_state(job, "failed")
     assert isolated_harness.failures(job) == [
         (1, "error", "django.db.transaction.TransactionManagementError")

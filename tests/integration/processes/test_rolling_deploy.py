@@ -27,7 +27,7 @@ def start_worker(harness: ProcessHarness, folder: Path, version: str, *flags: st
     return harness.worker(*flags, settings={"tasks": tasks}, env={"PYTHONPATH": str(source_dir)})
 
 
-def enqueue(harness: ProcessHarness, name: str, number: int = 1) -> list[int]:
+def enqueue_single_attempt_jobs(harness: ProcessHarness, name: str, number: int = 1) -> list[int]:
     return [harness.enqueue(f"rolling_jobs.{name}", max_attempts=1) for _ in range(number)]
 
 
@@ -42,14 +42,16 @@ def wait_until_released(harness: ProcessHarness, jobs: list[int]) -> None:
 
 def test_renamed_task_survives_rolling_deploy_and_rollback(harness: ProcessHarness, tmp_path: Path) -> None:
     new = start_worker(harness, tmp_path, "new")
-    for job in enqueue(harness, "send", 5):  # Enqueued by a web process with the old code.
+    for job in enqueue_single_attempt_jobs(
+        harness, "send", 5
+    ):  # Enqueued by a web process with the old code.
         harness.wait_state(job, "done", TIMEOUT_SECONDS)
     new.stop()
     new.wait(TIMEOUT_SECONDS)
     start_worker(harness, tmp_path, "old")  # The worker is rolled back, but the web process has the new code.
-    renamed = enqueue(harness, "send_mail", 20)
+    renamed = enqueue_single_attempt_jobs(harness, "send_mail", 20)
     wait_until_released(harness, renamed)
-    for job in enqueue(harness, "send", 5):
+    for job in enqueue_single_attempt_jobs(harness, "send", 5):
         harness.wait_state(job, "done", TIMEOUT_SECONDS)
     assert harness.count("django_pgqueue_job", "state = 'done'") == 10
     start_worker(harness, tmp_path, "new")
@@ -59,8 +61,8 @@ def test_renamed_task_survives_rolling_deploy_and_rollback(harness: ProcessHarne
 
 
 def test_child_processes_report_unknown_tasks_to_parent(harness: ProcessHarness, tmp_path: Path) -> None:
-    unknown = enqueue(harness, "send_mail", 200)
-    known = enqueue(harness, "send", 5)  # Queued after the unknown jobs.
+    unknown = enqueue_single_attempt_jobs(harness, "send_mail", 200)
+    known = enqueue_single_attempt_jobs(harness, "send", 5)  # Queued after the unknown jobs.
     worker = start_worker(harness, tmp_path, "old", "--pool", "processes", "--concurrency", "2")
     for job in known:
         harness.wait_state(job, "done", TIMEOUT_SECONDS)
@@ -75,7 +77,7 @@ def test_job_with_new_argument_waits_for_worker_with_new_code(
     job = harness.enqueue("rolling_jobs.send", "de", max_attempts=1)
     old = start_worker(harness, tmp_path, "old", "--pool", "processes", "--concurrency", "1")
     wait_until_released(harness, [job])
-    harness.wait_state(enqueue(harness, "send")[0], "done", TIMEOUT_SECONDS)
+    harness.wait_state(enqueue_single_attempt_jobs(harness, "send")[0], "done", TIMEOUT_SECONDS)
     old.stop()
     start_worker(harness, tmp_path, "new_argument")
     harness.wait_all_done(2, TIMEOUT_SECONDS)

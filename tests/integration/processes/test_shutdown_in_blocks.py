@@ -3,23 +3,20 @@
 import pytest
 
 from testproject.lab.waiting import pause
-from tests.integration.processes import shutdown_tasks
 from tests.integration.processes.workers import pools, start_worker
 from tests.support.harness import ProcessHarness
 
+TASKS = "tests.integration.processes.shutdown_tasks"
+
 pytestmark = pytest.mark.usefixtures("audit_table")
-
-
-def enqueue(harness: ProcessHarness, task: str, *args: object, max_attempts: int = 2) -> int:
-    return harness.enqueue(f"{shutdown_tasks.__name__}.{task}", *args, max_attempts=max_attempts)
 
 
 @pools
 def test_open_block_is_rolled_back_and_its_job_is_released(harness: ProcessHarness, pool: str) -> None:
     tasks = ["run_long_query", "await_block", "wait_in_outer_transaction", "wait_in_block"]
     tasks.append("wait_in_block_on_own_thread")
-    jobs = [enqueue(harness, task) for task in tasks]
-    once = enqueue(harness, "wait_in_block", max_attempts=1)
+    jobs = [harness.enqueue(f"{TASKS}.{task}", max_attempts=2) for task in tasks]
+    once = harness.enqueue(f"{TASKS}.wait_in_block", max_attempts=1)
     worker = start_worker(harness, pool, 6)
     harness.wait_note("written", count=6)
     worker.stop()
@@ -44,7 +41,9 @@ def test_block_is_rolled_back_without_terminating_a_session(harness: ProcessHarn
     try:
         harness.sql(f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}")
         harness.sql(f"REVOKE EXECUTE ON {functions} FROM PUBLIC")
-        jobs = [enqueue(harness, task) for task in ("wait_in_block", "run_long_query")]
+        jobs = [
+            harness.enqueue(f"{TASKS}.{task}", max_attempts=2) for task in ("wait_in_block", "run_long_query")
+        ]
         worker = start_worker(
             harness, "threads", 2, settings={"database": {"USER": role, "PASSWORD": "secret"}}
         )
@@ -58,7 +57,7 @@ def test_block_is_rolled_back_without_terminating_a_session(harness: ProcessHarn
 
 @pytest.mark.slow
 def test_child_that_holds_the_gil_in_a_block_is_killed_and_uses_an_attempt(harness: ProcessHarness) -> None:
-    job = enqueue(harness, "hold_gil_in_block")
+    job = harness.enqueue(f"{TASKS}.hold_gil_in_block", max_attempts=2)
     worker = start_worker(harness, "processes", 1, timeout=0.5)
     harness.wait_note("written")
     worker.stop()
@@ -74,7 +73,7 @@ def test_child_that_holds_the_gil_in_a_block_is_killed_and_uses_an_attempt(harne
 def test_job_that_loops_over_blocks_survives_more_deploys_than_it_has_attempts(
     harness: ProcessHarness, pool: str
 ) -> None:
-    job = enqueue(harness, "loop_over_blocks")
+    job = harness.enqueue(f"{TASKS}.loop_over_blocks", max_attempts=2)
     for generation in (1, 2, 3):
         blocks = len(harness.notes("written"))
         worker = start_worker(harness, pool, 1, timeout=0.8)
@@ -98,8 +97,10 @@ def test_commit_that_is_under_way_keeps_its_result(harness: ProcessHarness, pool
         " FOR EACH ROW EXECUTE FUNCTION wait_for_test(); SELECT pg_advisory_lock(1)"
     )
     harness.open("end")
-    fenced, completed = (enqueue(harness, "wait_in_block", block) for block in ("fence", "complete"))
-    outer = enqueue(harness, "commit_outer_transaction")
+    fenced, completed = (
+        harness.enqueue(f"{TASKS}.wait_in_block", block, max_attempts=2) for block in ("fence", "complete")
+    )
+    outer = harness.enqueue(f"{TASKS}.commit_outer_transaction", max_attempts=2)
     unfenced = harness.enqueue("hold", "never")
     worker = start_worker(harness, pool, 4)
     harness.wait_note("started", unfenced)

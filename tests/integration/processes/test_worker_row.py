@@ -1,7 +1,5 @@
 """What real workers report about themselves in the worker table."""
 
-import json
-
 import pytest
 
 from django_pgqueue import __version__
@@ -18,7 +16,7 @@ def wait_for_row(harness: ProcessHarness, condition: str) -> None:
 @pytest.mark.nightly_variants
 def test_memory_includes_a_job_that_is_still_running(harness: ProcessHarness, pool: str) -> None:
     harness.worker("--pool", pool, "--concurrency", "2", "--lease", "2", "--max-memory", "900")
-    harness.enqueue_many("hold_memory", 1, payload=json.dumps({"args": [300, "end"], "kwargs": {}}))
+    harness.enqueue_many("hold_memory", 1, args=[300, "end"])
     child = (
         "child_memory_mb BETWEEN 300 AND memory_mb - 20" if pool == "processes" else "child_memory_mb IS NULL"
     )
@@ -32,7 +30,7 @@ def test_memory_includes_a_job_that_is_still_running(harness: ProcessHarness, po
 @pytest.mark.nightly_variants
 def test_prefetched_jobs_are_not_counted_as_running(harness: ProcessHarness, pool: str) -> None:
     harness.enqueue_many("noop", 1500)
-    harness.enqueue_many("hold", 50, payload=json.dumps({"args": ["end"], "kwargs": {}}))
+    harness.enqueue_many("hold", 50, args=["end"])
     harness.worker("--pool", pool, "--concurrency", "2", "--prefetch", "6", "--lease", "0.6")
     wait_for_row(harness, "running = 2 AND prefetched BETWEEN 1 AND 6")
     harness.open("end")

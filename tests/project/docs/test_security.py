@@ -126,7 +126,7 @@ def unique_task(key: str) -> str:
 def limited(tenant: int) -> None: ...
 
 
-def enqueue() -> None:
+def enqueue_each_kind_of_job() -> None:
     add.enqueue(1)
     limited.enqueue(42)
     add.using(run_after=timedelta(hours=1), headers={"tenant": "42"}).enqueue(1)
@@ -214,7 +214,7 @@ def drain() -> None:
 OPERATIONS: dict[str, list[Callable[[], None]]] = {
     "worker": [check_worker_startup],
     "web": [
-        enqueue,
+        enqueue_each_kind_of_job,
         read_result,
         enqueue_many,
         enqueue_workflow,

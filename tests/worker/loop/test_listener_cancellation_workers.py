@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness, Worker
-from tests.worker.subprocesses import LONG_LEASE_FLAGS, enqueue, get_pool_children, start_process_worker
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, get_pool_children, start_process_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -21,7 +21,7 @@ def cancel(job: int, *, by_force: bool = False) -> None:
 
 def assert_worker_healthy(harness: ProcessHarness, worker: Worker) -> None:
     """Assert that all slots work, no write was rejected, and the worker stops cleanly."""
-    jobs = [enqueue(harness, "hold", "end") for _ in range(2)]
+    jobs = [harness.enqueue(f"{TASKS}.hold", "end") for _ in range(2)]
     for job in jobs:
         harness.wait_note("started", job, seconds=SECONDS)
     harness.open("end")
@@ -38,7 +38,7 @@ def test_forced_cancellation_ends_job_that_never_checks_for_cancellation(
     harness: ProcessHarness,
 ) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
-    job = enqueue(harness, "spin")
+    job = harness.enqueue(f"{TASKS}.spin")
     harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     worker.wait_for(
@@ -54,7 +54,7 @@ def test_forced_cancellation_ends_job_that_never_checks_for_cancellation(
 @pytest.mark.threads
 def test_cancelling_async_job_cancels_its_coroutine(harness: ProcessHarness) -> None:
     worker = harness.worker("--concurrency", "2", *LONG_LEASE_FLAGS)
-    job = enqueue(harness, "anap_for_long")
+    job = harness.enqueue(f"{TASKS}.anap_for_long")
     harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     harness.wait_state(job, "cancelled", SECONDS)
@@ -65,7 +65,7 @@ def test_cancelling_async_job_cancels_its_coroutine(harness: ProcessHarness) -> 
 
 def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, *LONG_LEASE_FLAGS)
-    job = enqueue(harness, "spin")
+    job = harness.enqueue(f"{TASKS}.spin")
     pid = harness.wait_note("started", job, seconds=SECONDS)["pid"]
     cancel(job)
     harness.wait_state(job, "cancelled", SECONDS)
@@ -80,7 +80,7 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(harness: Pro
 
 def test_heartbeat_detects_cancellation_when_listen_is_disabled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker("--pool", pool, "--concurrency", "2", "--no-listen", "--lease", "3")
-    job = enqueue(harness, "anap_for_long")
+    job = harness.enqueue(f"{TASKS}.anap_for_long")
     harness.wait_note("started", job, seconds=SECONDS)
     cancel(job)
     harness.wait_state(job, "cancelled", SECONDS)

@@ -19,7 +19,7 @@ from django_pgqueue.worker.loop.planning import (
 )
 from tests.support.harness import ProcessHarness
 from tests.worker.factories import make_lease
-from tests.worker.subprocesses import TASKS, enqueue
+from tests.worker.subprocesses import TASKS
 
 
 def make_prefetcher(slots: int = 4, *, free_slots: int = 0) -> Prefetcher:
@@ -150,9 +150,9 @@ def test_prefetched_jobs_behind_long_job_are_released_to_other_workers(
     """Short jobs increase the prefetch size, and a long job then occupies the only slot."""
     first = harness.worker("--concurrency", "1", "--lease", "60", "--interval", "0.2")
     with harness.after_short_jobs(300):
-        long = enqueue(harness, "hold", "end")
+        long = harness.enqueue(f"{TASKS}.hold", "end")
         for _ in range(20):
-            enqueue(harness, "add", 1, 2)
+            harness.enqueue(f"{TASKS}.add", 1, 2)
     harness.wait_note("started", long)
     harness.wait_all_done(300)
     harness.wait_running(2)
@@ -186,6 +186,6 @@ def test_idle_worker_does_not_prefetch_because_of_earlier_short_jobs(
     harness.enqueue_many("noop", 100)
     harness.worker("--pool", pool, "--concurrency", "2", "--lease", "60")
     harness.wait_all_done(100)  # The transaction that saves the last outcome also finds the queue empty.
-    harness.enqueue_many("hold", 8, payload='{"args": ["end"], "kwargs": {}}')
+    harness.enqueue_many("hold", 8, args=["end"])
     harness.wait_note("started", count=2)
     assert harness.count("django_pgqueue_job", "generation = 0") == 6

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.subprocesses import LONG_LEASE_FLAGS, StartWorker, enqueue, get_effects, is_running
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, get_effects, is_running
 
 
 @pytest.mark.slow
@@ -17,7 +17,7 @@ def test_process_forked_by_task_exits_when_task_function_ends(
     """Only the original process records an outcome, and its connection remains usable."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", settings={"database": {"CONN_MAX_AGE": None}})
     for _ in range(3):
-        job = enqueue(harness, "fork_and_continue", how)
+        job = harness.enqueue(f"{TASKS}.fork_and_continue", how)
         row = harness.wait_state(job, "done")
         note = harness.wait_note("started", job)
         assert (row["result"], row["generation"], row["attempts"]) == (note["pid"], 1, 1)

@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import operations
 from tests.support.harness import ProcessHarness
-from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, enqueue, get_effects
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, get_effects
 
 pytestmark = pytest.mark.compat
 
@@ -76,7 +76,7 @@ def test_every_outcome_is_recorded_and_worker_continues(
     jobs = {}
     for name, ((task, *args), expected, _) in OUTCOME_CASES.items():
         columns = {} if expected["generation"] > 1 else {"max_attempts": 1}
-        jobs[name] = enqueue(harness, task, *args, **columns)
+        jobs[name] = harness.enqueue(f"{TASKS}.{task}", *args, **columns)
     worker = start(
         *LONG_LEASE_FLAGS, "--concurrency", "2", wait=False, settings={"tasks": {"UNKNOWN_TASK_GRACE": 0}}
     )
@@ -105,9 +105,9 @@ def test_every_outcome_is_recorded_and_worker_continues(
 @pytest.mark.slow
 def test_each_outcome_is_logged_once_in_worker_format(harness: ProcessHarness, start: StartWorker) -> None:
     """This includes failures that a child process logs because only it has the traceback."""
-    done = enqueue(harness, "add", 1, 2)
-    failed = enqueue(harness, "raise_or_return_object", "SystemExit", max_attempts=1)
-    late = enqueue(harness, "spin_until_timeout", max_attempts=1)
+    done = harness.enqueue(f"{TASKS}.add", 1, 2)
+    failed = harness.enqueue(f"{TASKS}.raise_or_return_object", "SystemExit", max_attempts=1)
+    late = harness.enqueue(f"{TASKS}.spin_until_timeout", max_attempts=1)
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "1", "--verbosity", "2", wait=False)
     harness.wait_state(late, "failed")
     worker.stop()
@@ -125,7 +125,7 @@ def test_each_outcome_is_logged_once_in_worker_format(harness: ProcessHarness, s
 
 def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, start: StartWorker) -> None:
 
-    job = enqueue(harness, "check_until_stopped")
+    job = harness.enqueue(f"{TASKS}.check_until_stopped")
     start("--lease", "6")
     harness.wait_note("started", job)
     assert operations.cancel(job).message == "cancellation requested"
@@ -136,7 +136,7 @@ def test_running_job_sees_cancellation_at_next_check(harness: ProcessHarness, st
 def test_lost_lease_of_running_job_is_detected(harness: ProcessHarness, start: StartWorker) -> None:
     from django_pgqueue.jobs import reclaim
 
-    job = enqueue(harness, "check_until_stopped")
+    job = harness.enqueue(f"{TASKS}.check_until_stopped")
     start("--lease", "1.5")
     harness.wait_note("started", job)
 
@@ -157,13 +157,13 @@ def test_timed_out_job_fails_promptly_and_frees_its_slot(
     """Cover a busy loop, a blocking call and a coroutine. Writes after the timeout are rejected."""
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3")
     tasks = ("spin_too_long", "sleep_too_long", "anap_too_long")
-    late = {task: enqueue(harness, task, max_attempts=1) for task in tasks}
+    late = {task: harness.enqueue(f"{TASKS}.{task}", max_attempts=1) for task in tasks}
     rows = [harness.wait_state(job, "failed") for job in late.values()]
     for row in rows:
         assert 0.45 <= (row["finished_at"] - row["started_at"]).total_seconds() < 3
         assert harness.failures(row["id"]) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
-    after = [enqueue(harness, "hold", "end") for _ in tasks]
+    after = [harness.enqueue(f"{TASKS}.hold", "end") for _ in tasks]
     harness.wait(
         lambda: len([note for note in harness.notes("started") if note["job"] in after]) == 3,
         "all slots work",
@@ -199,7 +199,7 @@ def test_timeout_includes_task_module_import(
 
 def test_jobs_run_in_parallel_up_to_worker_concurrency(harness: ProcessHarness, start: StartWorker) -> None:
     start(*LONG_LEASE_FLAGS, "--concurrency", "3")
-    jobs = [enqueue(harness, "hold", "end") for _ in range(4)]
+    jobs = [harness.enqueue(f"{TASKS}.hold", "end") for _ in range(4)]
     harness.wait(lambda: len(harness.notes("started")) == 3, "three have started")
     harness.assert_remains_true(
         lambda: len(harness.notes("started")) == 3, 0.3, "the fourth job does not start"
@@ -214,8 +214,8 @@ def test_job_can_start_and_terminate_subprocesses(harness: ProcessHarness, start
     worker = start(
         "--concurrency", "1", *LONG_LEASE_FLAGS
     )  # multiprocessing loses exit codes between threads
-    terminated = [enqueue(harness, "start_and_terminate") for _ in range(4)]
-    pool = enqueue(harness, "compute_in_a_pool")
+    terminated = [harness.enqueue(f"{TASKS}.start_and_terminate") for _ in range(4)]
+    pool = harness.enqueue(f"{TASKS}.compute_in_a_pool")
     assert {harness.wait_state(job, "done")["result"] for job in terminated} == {-signal.SIGTERM}
     assert harness.wait_state(pool, "done")["result"] == [2, 4, 6]
     worker.stop()
@@ -228,10 +228,10 @@ def test_snoozed_and_released_attempts_record_their_duration(
 ) -> None:
     harness.sql("TRUNCATE django_pgqueue_jobstats")
     worker = start(*LONG_LEASE_FLAGS, "--concurrency", "3", "--shutdown-timeout", "0.1")
-    for job in (enqueue(harness, "hold", "never"), enqueue(harness, "await_forever")):
+    for job in (harness.enqueue(f"{TASKS}.hold", "never"), harness.enqueue(f"{TASKS}.await_forever")):
         harness.wait_note("started", job)
     for task in ("poll", "apoll"):
-        harness.wait_state(enqueue(harness, task, 0.2), "scheduled")
+        harness.wait_state(harness.enqueue(f"{TASKS}.{task}", 0.2), "scheduled")
     worker.stop()
     worker.wait()
     rows = harness.sql(

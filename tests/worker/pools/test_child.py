@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.subprocesses import enqueue, get_pool_children, start_process_worker
+from tests.worker.subprocesses import TASKS, get_pool_children, start_process_worker
 
 pytestmark = pytest.mark.usefixtures("effects_table")
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("effects_table")
 def test_killing_the_parent_leaves_no_child_behind(harness: ProcessHarness) -> None:
     """One child is in a job, the other is idle."""
     worker = start_process_worker(harness, "--lease", "60")
-    job = enqueue(harness, "hold", "never")
+    job = harness.enqueue(f"{TASKS}.hold", "never")
     harness.wait_note("started", job)
     harness.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
     descendants = psutil.Process(worker.pid).children(recursive=True)
@@ -32,7 +32,7 @@ def test_killing_the_parent_leaves_no_child_behind(harness: ProcessHarness) -> N
 def test_sigint_to_process_group_shuts_down_gracefully(harness: ProcessHarness) -> None:
     """Ctrl-C reaches only the parent, which lets the children finish their jobs."""
     worker = start_process_worker(harness, "--lease", "60")
-    job = enqueue(harness, "hold", "end")
+    job = harness.enqueue(f"{TASKS}.hold", "end")
     harness.wait_note("started", job)
     descendants = psutil.Process(worker.pid).children(recursive=True)
     os.killpg(worker.pid, signal.SIGINT)
@@ -52,7 +52,7 @@ def test_sigint_to_process_group_shuts_down_gracefully(harness: ProcessHarness) 
 @pytest.mark.slow
 def test_second_sigint_to_process_group_kills_worker_and_children(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
-    job = enqueue(harness, "hold", "never")
+    job = harness.enqueue(f"{TASKS}.hold", "never")
     harness.wait_note("started", job)
     descendants = psutil.Process(worker.pid).children(recursive=True)
     os.killpg(worker.pid, signal.SIGINT)
@@ -64,7 +64,7 @@ def test_second_sigint_to_process_group_kills_worker_and_children(harness: Proce
 
 def test_jobs_run_in_child_processes_with_separate_connections(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
-    jobs = [enqueue(harness, "hold", "end") for _ in range(2)]
+    jobs = [harness.enqueue(f"{TASKS}.hold", "end") for _ in range(2)]
     harness.wait(lambda: len(harness.notes("started")) == 2, "both have started")
     pids = {note["pid"] for note in harness.notes("started")}
     assert len(pids) == 2

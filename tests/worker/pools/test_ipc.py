@@ -14,7 +14,6 @@ import pytest
 from tests.support.harness import ProcessHarness, Worker
 from tests.worker.subprocesses import (
     TASKS,
-    enqueue,
     get_effects,
     get_pool_children,
     is_running,
@@ -85,13 +84,13 @@ def test_child_death_is_detected_while_forked_process_holds_its_pipe(harness: Pr
     fork.
     """
     worker = start_process_worker(harness, "--lease", "60")
-    dead = enqueue(harness, "leak_forked_process", "over", True, max_attempts=1)
+    dead = harness.enqueue(f"{TASKS}.leak_forked_process", "over", True, max_attempts=1)
     harness.wait_state(dead, "failed")
     assert harness.failures(dead) == [(1, "crashed", CRASHED)]
-    alive = enqueue(harness, "leak_forked_process", "over", False)
+    alive = harness.enqueue(f"{TASKS}.leak_forked_process", "over", False)
     harness.wait_state(alive, "done")
     left = [harness.wait_note("started", job)["left"] for job in (dead, alive)]
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
 
     idle = seconds_to_stop(start_process_worker(harness, "--queue-name", "none"))
     assert seconds_to_stop(worker) < idle + 4  # Waiting for the forks would add five seconds.
@@ -108,8 +107,8 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     pipe buffer. That child is killed, and the job is released without using an attempt.
     """
     worker = start_process_worker(harness, "--concurrency", "3", "--shutdown-timeout", "1")
-    held = enqueue(harness, "hold", "never")
-    others = [enqueue(harness, "hold", "go") for _ in range(2)]
+    held = harness.enqueue(f"{TASKS}.hold", "never")
+    others = [harness.enqueue(f"{TASKS}.hold", "go") for _ in range(2)]
     busy, idle, _ = (harness.wait_note("started", job)["pid"] for job in (held, *others))
     harness.open("go")
     for job in others:
@@ -117,7 +116,7 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     with suspend_processes(busy, idle):
         large = enqueue_together(harness, *[("length", "x" * 900_000)] * 2)
         for number in range(5):
-            harness.wait_state(enqueue(harness, "add", number, number), "done")
+            harness.wait_state(harness.enqueue(f"{TASKS}.add", number, number), "done")
         assert [harness.wait_state(job, "done")["attempts"] for job in large] == [1, 1]
         assert not is_running(idle)
         wait_renewed_twice(harness, held)
@@ -191,10 +190,10 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     harness: ProcessHarness,
 ) -> None:
     worker = start_process_worker(harness, "--lease", "60", "--concurrency", "1")
-    job = enqueue(harness, "complete_and_die")
+    job = harness.enqueue(f"{TASKS}.complete_and_die")
     harness.wait_state(job, "done")
     worker.wait_for(lambda: "was killed by SIGKILL" in worker.output, what="the parent has noticed")
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     stop_and_assert_no_children(harness, worker)  # Flush any pending writes.
     harness.assert_job(job, state="done", generation=1, attempts=1)
     assert harness.job(job)["result"] == "by itself"
@@ -206,7 +205,7 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
 @pytest.mark.nightly
 def test_failed_process_spawn_is_retried_with_backoff(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60", faults="no-children")
-    job = enqueue(harness, "add", 1, 2)
+    job = harness.enqueue(f"{TASKS}.add", 1, 2)
     harness.wait_note("refused", count=2)
     moments = [note["at"] for note in harness.notes("refused")]
     assert min(later - earlier for earlier, later in pairwise(moments)) > 1
@@ -239,7 +238,7 @@ def test_jobs_behind_job_that_freezes_its_child_run_in_another_child(
 def test_slow_signal_receivers_do_not_cause_job_timeouts(harness: ProcessHarness) -> None:
     """A child running signal receivers appears idle. Timeouts must count from each job's actual start."""
     start_process_worker(harness, "--lease", "60", faults="finished-late", settings={"tasks": {"TIMEOUT": 2}})
-    jobs = [enqueue(harness, "add", 1, number) for number in range(6)]
+    jobs = [harness.enqueue(f"{TASKS}.add", 1, number) for number in range(6)]
     for job in jobs:
         harness.wait_state(job, "done", seconds=60)
         harness.assert_job(job, attempts=1)
@@ -251,8 +250,8 @@ def test_jobs_that_crash_children_do_not_trigger_respawn_backoff(harness: Proces
     """Respawn backoff applies only to children that crash outside a job."""
     start_process_worker(harness, "--lease", "60")
     harness.open("kill")
-    crashing = [enqueue(harness, "die_first", "kill", max_attempts=1) for _ in range(10)]
-    last = enqueue(harness, "add", 1, 2)
+    crashing = [harness.enqueue(f"{TASKS}.die_first", "kill", max_attempts=1) for _ in range(10)]
+    last = harness.enqueue(f"{TASKS}.add", 1, 2)
     harness.wait_state(last, "done", seconds=60)
     assert {harness.wait_state(job, "failed")["attempts"] for job in crashing} == {1}
 
@@ -279,14 +278,14 @@ def test_worker_stops_waiting_for_child_processes_that_hang_or_fail_to_start(
         harness, "--lease", "60", *flags, faults=f"{fault},shorten-{name}", wait=False
     )
     if name == "RESPONSE_TIMEOUT_SECONDS":
-        for job in [enqueue(harness, "hold", "both") for _ in range(2)]:
+        for job in [harness.enqueue(f"{TASKS}.hold", "both") for _ in range(2)]:
             harness.wait_note("started", job)  # so both have started
         harness.open("both")
         harness.wait_all_done(2)
         stopped = get_pool_children(worker)
         for child in stopped:
             child.suspend()
-        jobs = [enqueue(harness, "add", 1, 2) for _ in range(4)]
+        jobs = [harness.enqueue(f"{TASKS}.add", 1, 2) for _ in range(4)]
         for job in jobs:
             harness.wait_state(job, "done")
             harness.assert_job(job, attempts=1)

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.support.harness import ProcessHarness, is_alive
-from tests.worker.subprocesses import enqueue, get_pool_children, is_running, start_process_worker
+from tests.worker.subprocesses import TASKS, get_pool_children, is_running, start_process_worker
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("effects_table")]
 
@@ -29,10 +29,10 @@ CRASH_EXIT_CODES = {
 def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harness: ProcessHarness) -> None:
     """The crash is detected long before the lease expires, and the other child's job is unaffected."""
     worker = start_process_worker(harness, "--lease", "60")
-    other = enqueue(harness, "hold", "end")
+    other = harness.enqueue(f"{TASKS}.hold", "end")
     harness.wait_note("started", other)
     for how, code in CRASH_EXIT_CODES.items():
-        job = enqueue(harness, "die_first", how)
+        job = harness.enqueue(f"{TASKS}.die_first", how)
         first = harness.wait_note("started", job)
         start_time = time.monotonic()
         harness.open(how)
@@ -62,7 +62,7 @@ def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harnes
 @pytest.mark.nightly
 def test_killed_idle_child_is_replaced_without_job_failures(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "60")
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     harness.wait(lambda: len(get_pool_children(worker)) == 2, "both children are there")
     before = {child.pid for child in get_pool_children(worker)}
     for pid in before:
@@ -70,7 +70,7 @@ def test_killed_idle_child_is_replaced_without_job_failures(harness: ProcessHarn
     worker.wait_for(
         lambda: worker.output.count("A child process was killed") == 2, what="the parent has noticed"
     )
-    job = enqueue(harness, "add", 1, 2)
+    job = harness.enqueue(f"{TASKS}.add", 1, 2)
     harness.wait_state(job, "done")
     assert harness.job(job)["attempts"] == 1
     assert harness.failures(job) == []
@@ -99,17 +99,17 @@ def test_module_that_exits_on_import_kills_only_the_child(harness: ProcessHarnes
     job = harness.enqueue("deadly.jobs.task", max_attempts=1)
     harness.wait_state(job, "failed")
     assert harness.failures(job) == [(1, "crashed", "django_pgqueue.exceptions.JobCrashed")]
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     assert worker.returncode is None
 
 
 @pytest.mark.slow
 def test_job_holding_gil_in_child_keeps_its_lease(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness, "--lease", "2")
-    job = enqueue(harness, "hold_gil", 6.0, queue="held")
+    job = harness.enqueue(f"{TASKS}.hold_gil", 6.0, queue="held")
     harness.wait_note("started", job)
     harness.worker("--lease", "2", "--queue-name", "held", name="thief", wait=False)
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     harness.assert_job(job, state="running", generation=1, attempts=1)
     harness.wait_state(job, "done")
     harness.assert_job(job, state="done", generation=1, attempts=1)
@@ -121,7 +121,7 @@ def test_job_holding_gil_in_child_keeps_its_lease(harness: ProcessHarness) -> No
 @pytest.mark.slow
 def test_a_stopped_worker_leaves_no_child_and_no_connection(harness: ProcessHarness) -> None:
     worker = start_process_worker(harness)
-    harness.wait_state(enqueue(harness, "add", 1, 2), "done")
+    harness.wait_state(harness.enqueue(f"{TASKS}.add", 1, 2), "done")
     descendants = psutil.Process(worker.pid).children(recursive=True)
     worker.stop()
     assert worker.wait() == 0
@@ -152,7 +152,7 @@ def test_children_that_crash_at_startup_respawn_with_backoff(harness: ProcessHar
     worker = start_process_worker(
         harness, "--lease", "60", "--no-preload", env={"PYTHONPATH": path}, faults=shortened
     )
-    job = enqueue(harness, "add", 1, 2)
+    job = harness.enqueue(f"{TASKS}.add", 1, 2)
     harness.wait(lambda: log.exists() and len(log.read_text()) >= 4, "the children are respawned")
     start_time, before = time.monotonic(), len(log.read_text())
     harness.assert_remains_true(

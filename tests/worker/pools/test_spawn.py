@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.support.harness import ProcessHarness
-from tests.worker.subprocesses import enqueue, get_pool_children, is_running, start_process_worker
+from tests.worker.subprocesses import TASKS, get_pool_children, is_running, start_process_worker
 
 
 @pytest.mark.slow
@@ -33,7 +33,7 @@ def test_children_exit_when_worker_is_killed(harness: ProcessHarness, state: str
         harness.open("end")
         harness.wait_all_done(2)
     if state == "in a job that holds the GIL":
-        harness.wait_note("started", enqueue(harness, "match_regex_forever"))
+        harness.wait_note("started", harness.enqueue(f"{TASKS}.match_regex_forever"))
     elif state == "stopped":
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)

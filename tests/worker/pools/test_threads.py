@@ -20,7 +20,7 @@ from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness
 from tests.worker.pools.harness import SECONDS, MakeHarness, anoop, fail_to_start_thread, make_harness, noop
-from tests.worker.subprocesses import LONG_LEASE_FLAGS, enqueue
+from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS
 
 __all__ = ["make_harness"]  # the fixture
 
@@ -248,11 +248,11 @@ def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
     harness: ProcessHarness,
 ) -> None:
     worker = harness.worker("--concurrency", "4", *LONG_LEASE_FLAGS)
-    late = [enqueue(harness, "spin_until_timeout", max_attempts=1) for _ in range(20)]
+    late = [harness.enqueue(f"{TASKS}.spin_until_timeout", max_attempts=1) for _ in range(20)]
     for job in late:
         harness.wait_state(job, "failed")
         assert harness.failures(job) == [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
-    after = [enqueue(harness, "hold", "end") for _ in range(4)]
+    after = [harness.enqueue(f"{TASKS}.hold", "end") for _ in range(4)]
     harness.wait(lambda: len(harness.notes("started")) == 4, "all slots work")
     harness.open("end")
     for job in after:
@@ -266,16 +266,16 @@ def test_repeated_job_timeouts_do_not_reduce_worker_concurrency(
 def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness: ProcessHarness) -> None:
     """The threshold is the number of slots."""
     worker = harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "12")
-    drained = enqueue(harness, "hold", "end")
+    drained = harness.enqueue(f"{TASKS}.hold", "end")
     harness.wait_note("started", drained)
-    lost = [enqueue(harness, "block_forever", max_attempts=1) for _ in range(10)]
-    lost.append(enqueue(harness, "ablock_forever", max_attempts=1))
+    lost = [harness.enqueue(f"{TASKS}.block_forever", max_attempts=1) for _ in range(10)]
+    lost.append(harness.enqueue(f"{TASKS}.ablock_forever", max_attempts=1))
     for job in lost:
         harness.wait_state(job, "failed")
     harness.assert_remains_true(
         lambda: "threads are stuck" not in worker.output, 7, "the worker continues below the threshold"
     )
-    harness.wait_state(enqueue(harness, "block_forever", max_attempts=1), "failed")
+    harness.wait_state(harness.enqueue(f"{TASKS}.block_forever", max_attempts=1), "failed")
     harness.wait(lambda: "threads are stuck" in worker.output, "the stuck threads are logged")
     harness.open("end")
     harness.wait_state(drained, "done")
@@ -291,7 +291,7 @@ def test_worker_with_too_many_stuck_threads_drains_and_exits_with_error(harness:
 def test_stuck_job_does_not_exhaust_connection_pool(harness: ProcessHarness) -> None:
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"min_size": 1, "max_size": 1}}}
     harness.worker(*LONG_LEASE_FLAGS, "--concurrency", "2", settings=settings)
-    harness.wait_state(enqueue(harness, "block_forever", max_attempts=1), "failed")
+    harness.wait_state(harness.enqueue(f"{TASKS}.block_forever", max_attempts=1), "failed")
     after = harness.enqueue("report_traces", max_attempts=1)
     harness.wait_state(after, "done")
 
@@ -304,9 +304,9 @@ def test_timed_out_job_does_not_leak_idle_database_connection(harness: ProcessHa
     )
     harness.wait_state(harness.enqueue("report_traces"), "done")
     assert len(harness.sessions(worker, "job")) == 1
-    harness.wait_state(enqueue(harness, "ablock_forever", max_attempts=1), "failed")
+    harness.wait_state(harness.enqueue(f"{TASKS}.ablock_forever", max_attempts=1), "failed")
     pid = harness.wait_state(harness.enqueue("ask"), "done")["result"]
-    harness.wait_state(enqueue(harness, "sleep_too_long", max_attempts=1), "failed")
+    harness.wait_state(harness.enqueue(f"{TASKS}.sleep_too_long", max_attempts=1), "failed")
     # The thread that replaces the interrupted one has its own connection.
     assert harness.wait_state(harness.enqueue("ask"), "done")["result"] != pid
     harness.wait(lambda: len(harness.sessions(worker, "job")) == 1, "no other connection is left")
