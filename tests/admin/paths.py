@@ -5,14 +5,9 @@ from __future__ import annotations
 from django_pgqueue.models import Schedule
 
 JOBS = "/admin/django_pgqueue/job/"
-
-
 FAILURES = "/admin/django_pgqueue/failure/"
 GROUPS = f"{FAILURES}groups/"
-
-
 QUEUES = "/admin/django_pgqueue/queue/"
-
 SCHEDULES = "/admin/django_pgqueue/schedule/"
 
 

@@ -16,9 +16,9 @@ from django.test import Client
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Event, Job
 from tests.admin.helpers import get_form_data, get_page_text
+from tests.admin.paths import JOBS
 from tests.support.concurrency import lock_until_awaited
 
-JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
 RunAction = Callable[..., list[str]]
 

@@ -16,8 +16,8 @@ from django_pgqueue import chain, operations
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Event, Failure, Job, Prerequisite, Rejection
 from testproject.shop.tasks import echo
+from tests.admin.paths import JOBS
 
-JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
 RunAction = Callable[..., list[str]]
 

@@ -10,11 +10,11 @@ from django_pgqueue.admin.jobs.job_list import JobChangeList
 from django_pgqueue.models import Failure, Job, Rejection, Worker
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
+from tests.admin.paths import JOBS
 
 pytestmark = pytest.mark.compat
 
 BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 LISTS = ["job", "rejection", "failure", "worker"]
 MakeJob = Callable[..., Job]
 

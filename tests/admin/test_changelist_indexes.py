@@ -12,9 +12,9 @@ from django.utils import timezone
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
+from tests.admin.paths import JOBS
 from tests.support.buffers import count_buffers
 
-JOBS = "/admin/django_pgqueue/job/"
 MakeJob = Callable[..., Job]
 
 

@@ -10,9 +10,9 @@ from django.test import Client
 from django_pgqueue import operations
 from django_pgqueue.models import Event, Failure, Job, Worker
 from tests.admin.helpers import get_form_data, get_page_text
+from tests.admin.paths import JOBS
 
 APP = "/admin/django_pgqueue/"
-JOBS = f"{APP}job/"
 SELECT_ALL = {"select_across": "1", "_selected_action": "1"}
 MakeJob = Callable[..., Job]
 

@@ -8,8 +8,7 @@ from django.db import connections
 from django.test import Client
 
 from django_pgqueue.models import Failure, Job, Schedule
-
-JOBS = "/admin/django_pgqueue/job/"
+from tests.admin.paths import JOBS
 
 
 class OtherDatabaseRouter:

@@ -11,9 +11,9 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection, Worker
 from tests.admin.helpers import get_page_text, get_row_cells
+from tests.admin.paths import JOBS
 
 BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 

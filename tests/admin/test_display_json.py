@@ -6,9 +6,8 @@ import pytest
 from django.test import Client
 
 from django_pgqueue.models import Job
+from tests.admin.paths import JOBS
 
-BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 

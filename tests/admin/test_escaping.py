@@ -11,9 +11,9 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
+from tests.admin.paths import JOBS
 
 BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 XSS_PAYLOAD = '"><script>alert(7)</script>'
 MakeJob = Callable[..., Job]
 

@@ -9,9 +9,8 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import JOBS
 
-BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 

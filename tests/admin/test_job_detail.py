@@ -16,9 +16,9 @@ from django_pgqueue.admin.jobs import job_detail
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.tracebacks import format_exception_as_text
 from tests.admin.helpers import get_data_queries, get_page_text
+from tests.admin.paths import JOBS
 
 BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 

@@ -14,9 +14,8 @@ from django.utils import timezone
 from django_pgqueue.models import Event, Failure, Job, Rejection
 from testproject import consumer
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job
-
-JOBS = "/admin/django_pgqueue/job/"
 
 
 @pytest.mark.essential

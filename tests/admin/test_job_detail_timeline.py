@@ -16,10 +16,9 @@ from django_pgqueue.models import Event, Failure, Job, Rejection
 from django_pgqueue.monitoring.history import format_timestamp
 from testproject import consumer
 from tests.admin.helpers import get_page_html
+from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, save_outcome_batch
 
-BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
 
 

@@ -16,9 +16,9 @@ from django.utils import timezone
 from django_pgqueue import Rate, operations
 from django_pgqueue.models import Job, LimitState
 from tests.admin.helpers import capture_queries, get_form_data, get_page_text
+from tests.admin.paths import JOBS
 
 LIMITS = "/admin/django_pgqueue/limitstate/"
-JOBS = "/admin/django_pgqueue/job/"
 KEY = "shop.tasks.send:tenant/42 <b>"
 PAGE = f"{LIMITS}{quote(KEY)}/change/"
 MakeJob = Callable[..., Job]

@@ -7,11 +7,11 @@ import pytest
 from django.test import Client
 
 from django_pgqueue.models import Event, Failure, Job, Rejection, Worker
+from tests.admin.helpers import Staff
+from tests.admin.paths import JOBS
 
 BASE = "/admin/django_pgqueue/"
-JOBS = f"{BASE}job/"
 MakeJob = Callable[..., Job]
-Staff = Callable[..., Client]
 
 ACTION_REQUIREMENTS = {
     "retry_jobs": ("failed", "retry_job"),

@@ -16,11 +16,11 @@ from django_pgqueue.monitoring.history import MAX_HISTORY_ROWS
 from django_pgqueue.worker.attempt.loader import ArgumentMismatch, postpone_job_without_matching_task
 from testproject import consumer
 from tests.admin.helpers import capture_queries, get_page_text, get_row_cells
+from tests.admin.paths import JOBS
 from tests.support.buffers import count_buffers
 from tests.support.history import get_history_summary, load_job_history
 from tests.support.jobs import claim_one, new_job, save_outcome_batch
 
-JOBS = "/admin/django_pgqueue/job/"
 ERROR = "TypeError: the <b>plan</b> is missing"
 
 

@@ -16,10 +16,8 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job
-from tests.admin.helpers import get_form_data
+from tests.admin.helpers import Staff, get_form_data
 from tests.admin.paths import QUEUES
-
-Staff = Callable[..., Client]
 
 
 def post_action(client: Client, action: str, *names: str) -> Any:

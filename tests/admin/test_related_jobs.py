@@ -24,11 +24,10 @@ from django_pgqueue.tracebacks import FormattedException
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one, new_job, new_jobs
 
 pytestmark = pytest.mark.django_db
-
-JOBS = "/admin/django_pgqueue/job/"
 
 
 def run_command(*args: object) -> str:

@@ -10,7 +10,7 @@ from django_pgqueue.models import ScheduleRun
 from tests.admin.helpers import Staff, capture_queries, get_page_text
 from tests.admin.paths import SCHEDULES, get_schedule_url
 from tests.admin.schedules import create_schedule
-from tests.support.schedules import MARCH, finish
+from tests.support.schedules import MARCH, finish_long_ago
 
 pytestmark = pytest.mark.django_db
 
@@ -21,8 +21,8 @@ def test_page_lists_runs_and_links_to_existing_jobs(
     url = get_schedule_url(create_schedule())
     query_count = len(capture_queries(superuser_client, url))
     kept, pruned = operations.run_schedule("nightly", scheduled_for=MARCH), operations.run_schedule("nightly")
-    finish(kept.id, "done", 75)
-    finish(pruned.id, "failed", 40)
+    finish_long_ago(kept.id, "done", 75)
+    finish_long_ago(pruned.id, "failed", 40)
     operations.delete(pruned)
     response = superuser_client.get(url)
     assert f"2026-03-01 03:00:00 CET done 1 min 15 s manual {kept.id}" in get_page_text(response)

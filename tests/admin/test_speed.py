@@ -7,10 +7,8 @@ from django_pgqueue.models import Job
 from testproject.shop.tasks import summarize_orders
 from tests.admin.factories import fill_tables
 from tests.admin.helpers import capture_queries
+from tests.admin.paths import FAILURES, JOBS
 from tests.support.buffers import count_buffers
-
-JOBS = "/admin/django_pgqueue/job/"
-FAILURES = "/admin/django_pgqueue/failure/"
 
 
 @pytest.mark.nightly

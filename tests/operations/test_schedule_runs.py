@@ -18,7 +18,15 @@ from django_pgqueue.maintenance.prune import JobPruner, get_retention_rules
 from django_pgqueue.models import Job, Schedule, ScheduleRun
 from django_pgqueue.policies.schedules import MAX_RUNS, MAX_SKIPPED_RUNS
 from testproject.lab.queue_invariants import find_violations
-from tests.support.schedules import MARCH, create_schedule, finish, now, occurrence_of, only, run_scheduler
+from tests.support.schedules import (
+    MARCH,
+    create_schedule,
+    finish_long_ago,
+    now,
+    occurrence_of,
+    only,
+    run_scheduler,
+)
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -57,9 +65,9 @@ def test_results_of_catch_up_runs_outlive_their_jobs(path: str) -> None:
     create_schedule(catch_up="all")
     make_due(minutes=2)
     first, second, third = Job.objects.order_by("pk")
-    finish(third.pk, "failed", 3)
-    finish(first.pk, "done", 1)
-    finish(second.pk, "cancelled", 2)  # While it waited for a retry.
+    finish_long_ago(third.pk, "failed", 3)
+    finish_long_ago(first.pk, "done", 1)
+    finish_long_ago(second.pk, "cancelled", 2)  # While it waited for a retry.
     expected = [("failed", 3 * SECOND), ("cancelled", None), ("done", SECOND)]
     assert get_results() == expected
     DELETIONS[path]()
@@ -73,7 +81,7 @@ def test_retried_run_keeps_its_time_and_shows_its_new_result() -> None:
     create_schedule(task=occurrence_of.module_path)
     make_due()
     job = Job.objects.get()
-    finish(job.pk, "failed", 500)
+    finish_long_ago(job.pk, "failed", 500)
     assert operations.retry(job)
     assert get_results() == [("ready", None)]
     run_worker()
@@ -87,7 +95,7 @@ def test_retried_run_keeps_its_time_and_shows_its_new_result() -> None:
 def test_unfinished_job_is_deleted_and_vanished_job_is_unknown() -> None:
     create_schedule()
     operations.delete(operations.run_schedule("s"))
-    finish(operations.run_schedule("s").id, "done", 1)
+    finish_long_ago(operations.run_schedule("s").id, "done", 1)
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM django_pgqueue_job")
     assert get_results() == [("unknown", None), ("deleted", None)]
@@ -176,7 +184,7 @@ def test_backfill_by_command_is_listed_after_its_job_is_pruned() -> None:
     output = run_command("schedules", "run", "s", "--scheduled-for", "2026-03-01T03:00")
     job_id = Job.objects.get().pk
     assert output == f"Enqueued job {job_id}, scheduled for 2026-03-01 03:00:00+01:00.\n"
-    finish(job_id, "done", 75)
+    finish_long_ago(job_id, "done", 75)
     run_command("prune")
     (run,) = operations.schedule_runs("s")
     assert (run.scheduled_for, run.result, run.duration) == (MARCH, "done", timedelta(seconds=75))

@@ -182,7 +182,10 @@ class ProcessHarness:
         return int(self.sql(f"SELECT count(*) AS n FROM {table} WHERE {condition}", *values, url=url)[0]["n"])
 
     def enqueue(self, task: str, *args: object, url: str | None = None, **columns: object) -> int:
-        """Insert a job by plain SQL, and return its ID. `task` is a dotted path, or a name in the `TASKS` module."""
+        """Insert a job by plain SQL, and return its ID.
+
+        `task` is a dotted path, or a name in `tests.integration.processes.tasks`.
+        """
         path = task if "." in task else f"{TASKS}.{task}"
         values = {"task": path, "payload": json.dumps({"args": args, "kwargs": {}}), **columns}
         placeholders = ", ".join(["%s"] * len(values))
@@ -194,7 +197,7 @@ class ProcessHarness:
         return int(rows[0]["id"])
 
     def enqueue_many(self, task: str, number: int, *, args: Sequence[object] = (), **columns: object) -> None:
-        """Insert identical jobs in one statement. `task` is a name in the `TASKS` module."""
+        """Insert identical jobs in one statement. `task` is a name in `tests.integration.processes.tasks`."""
         values = {"task": f"{TASKS}.{task}", "payload": json.dumps({"args": args, "kwargs": {}}), **columns}
         placeholders = ", ".join(["%s"] * len(values))
         self.sql(

@@ -43,12 +43,14 @@ def run_scheduler(**params: Any) -> int:
 
 
 def now() -> datetime:
+    """Return the time on the database's clock, which the scheduler uses."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT extract(epoch FROM clock_timestamp())::float")
         return datetime.fromtimestamp(cursor.fetchone()[0], UTC)
 
 
-def finish(job_id: Any, state: str, seconds: int) -> None:
+def finish_long_ago(job_id: Any, state: str, seconds: int) -> None:
+    """Record that the job finished 100 days ago, after running for `seconds`."""
     jobs = Job.objects.filter(pk=job_id)
     jobs.update(state=state, finished_at=Now() - timedelta(days=100))
     jobs.update(last_attempted_at=F("finished_at") - timedelta(seconds=seconds))

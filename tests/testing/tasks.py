@@ -204,5 +204,5 @@ async def cancel_itself_async(context: JobContext, by: str) -> None:
 def twice_a_minute(number: int = 0) -> None: ...
 
 
-def orders() -> list[str]:
+def order_numbers() -> list[str]:
     return list(Order.objects.order_by("pk").values_list("number", flat=True))

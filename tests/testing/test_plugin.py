@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_pgqueue.testing import assert_enqueued, assert_not_enqueued, enqueued, run_jobs
-from tests.testing.tasks import order, orders
+from tests.testing.tasks import order, order_numbers
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,7 +23,7 @@ def test_helpers_work_with_each_database_fixture(request: pytest.FixtureRequest,
     assert len(enqueued()) == 1
     assert run_jobs().done
     assert_not_enqueued(order)
-    assert orders() == ["fixture"]
+    assert order_numbers() == ["fixture"]
 
 
 def test_plugin_does_not_import_django() -> None:

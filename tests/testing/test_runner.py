@@ -19,7 +19,7 @@ from django_pgqueue.testing import Outcome, arun_jobs, run_jobs
 from testproject.shop.models import Order
 from tests.support.jobs import new_job
 from tests.testing import tasks
-from tests.testing.tasks import orders
+from tests.testing.tasks import order_numbers
 
 HOUR = timedelta(hours=1)
 
@@ -37,7 +37,7 @@ class RunJobsTestsMixin:
             tasks.order.using(priority=priority).enqueue(number)
         tasks.enqueue_order.enqueue("later")
         attempts = run_jobs()
-        assert orders() == ["high", "middle", "low"]
+        assert order_numbers() == ["high", "middle", "low"]
         assert [attempt.value for attempt in attempts.done[:3]] == ["ordered high", "ordered middle", None]
         assert tasks.log == ["high", "middle", "low"]  # by callbacks of on_commit
         assert str(run_jobs()) == "1 done\n  done      tests.testing.tasks.order('later') -> 'ordered later'"
@@ -67,7 +67,7 @@ class RunJobsTestsMixin:
             1,
             1,
         )
-        assert orders() == ["followed"]
+        assert order_numbers() == ["followed"]
         assert sorted(states()) == ["done", "done", "done", "failed", "scheduled"]
 
     def test_simulated_time_applies_to_postponed_and_follow_up_jobs(self) -> None:
@@ -75,9 +75,9 @@ class RunJobsTestsMixin:
         assert len(run_jobs(until_idle=True, at=HOUR)) == 7  # now, and six times
         tasks.order_later.enqueue("chained", hours=2)
         run_jobs(until_idle=True, at=1.5 * HOUR)
-        assert orders() == []
+        assert order_numbers() == []
         run_jobs(until_idle=True, at=HOUR)
-        assert orders() == ["chained"]
+        assert order_numbers() == ["chained"]
 
     def test_task_error_is_recorded_and_raised_only_with_raise_errors(self) -> None:
         failure_kinds: list[Any] = []
@@ -99,7 +99,7 @@ class RunJobsTestsMixin:
         tasks.duplicate.enqueue("all")
         attempts = run_jobs()
         assert ([a.value for a in attempts.done], len(attempts.retried)) == (["all"], 2)
-        assert orders() == ["all"]
+        assert order_numbers() == ["all"]
 
     def test_run_jobs_helper_supports_transactions_in_async_tasks(self) -> None:
         tasks.fenced_order_async.enqueue("a")
@@ -107,12 +107,12 @@ class RunJobsTestsMixin:
         tasks.atomic_order_async.enqueue("nothing", error=True)
         attempts = run_jobs()
         assert ([attempt.value for attempt in attempts.done], len(attempts.retried)) == (["a", "b"], 1)
-        assert orders() == ["a kept", "a done", "b"]
+        assert order_numbers() == ["a kept", "a done", "b"]
 
     def test_record_of_rejected_write_survives_rollback(self) -> None:
         tasks.write_after_losing_lease.enqueue()
         attempts = run_jobs()
-        assert (len(attempts), len(attempts.rejected), orders()) == (1, 1, [])
+        assert (len(attempts), len(attempts.rejected), order_numbers()) == (1, 1, [])
         assert Rejection.objects.get().action == "fence"
 
     def test_job_commits_and_rolls_back_on_second_database(self) -> None:
@@ -173,7 +173,7 @@ class RunJobsInTransactionTests(RunJobsTestsMixin, TestCase):
             tasks.order.enqueue("c")
             run_jobs()
             _ = 1 / 0
-        assert (orders(), states()) == (["a", "b"], ["done", "done"])
+        assert (order_numbers(), states()) == (["a", "b"], ["done", "done"])
 
     def test_job_enqueued_on_commit_runs_only_if_test_executes_commit_callbacks(self) -> None:
         transaction.on_commit(lambda: tasks.order.enqueue("never"))
@@ -181,7 +181,7 @@ class RunJobsInTransactionTests(RunJobsTestsMixin, TestCase):
         with self.captureOnCommitCallbacks(execute=True):
             transaction.on_commit(lambda: tasks.order.enqueue("captured"))
         run_jobs()
-        assert orders() == ["captured"]
+        assert order_numbers() == ["captured"]
 
 
 class RunJobsInAutocommitTests(RunJobsTestsMixin, TransactionTestCase):

@@ -15,7 +15,7 @@ from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.transactions import emulate_autocommit
 from testproject.shop.models import Order
 from tests.support.jobs import new_job
-from tests.testing.tasks import orders
+from tests.testing.tasks import order_numbers
 
 
 def create_order(number: str) -> None:
@@ -49,7 +49,7 @@ class EmulateAutocommitTests(TestCase):
             name: value for name, value in before.items() if name != "queries_log"
         }
         assert connection.in_atomic_block
-        assert orders() == ["before", "durable"]
+        assert order_numbers() == ["before", "durable"]
 
     def test_on_commit_callbacks_run_only_when_outermost_transaction_commits(self) -> None:
         calls: list[str] = []
@@ -78,14 +78,14 @@ class EmulateAutocommitTests(TestCase):
                 create_order("lost")
                 with pytest.raises(DatabaseError), connection.cursor() as cursor:
                     cursor.execute("SELECT 1 / 0")
-            assert orders() == ["before"]
+            assert order_numbers() == ["before"]
             with pytest.raises(IntegrityError):  # a foreign key, deferred until the commit
                 Failure.objects.create(job_id=job + 1, generation=1, kind="error")
             with pytest.raises(IntegrityError), transaction.atomic():
                 create_order("with a lost one")
                 Failure.objects.create(job_id=job + 1, generation=1, kind="error")
             Failure.objects.create(job_id=job, generation=1, kind="error")
-        assert (orders(), Failure.objects.count()) == (["before"], 1)
+        assert (order_numbers(), Failure.objects.count()) == (["before"], 1)
 
     def test_immediate_constraint_is_checked_before_commit(self) -> None:
         with connection.cursor() as cursor:
@@ -104,11 +104,11 @@ class EmulateAutocommitTests(TestCase):
             create_order("committed")
             transaction.commit()
             create_order("left open")
-        assert orders() == ["before", "committed"]
+        assert order_numbers() == ["before", "committed"]
         with emulate_autocommit():
             transaction.atomic().__enter__()
             create_order("left open")
-        assert orders() == ["before", "committed"]
+        assert order_numbers() == ["before", "committed"]
 
     def test_closed_connection_is_opened_again_and_sees_the_same_rows(self) -> None:
         with emulate_autocommit():
@@ -119,19 +119,19 @@ class EmulateAutocommitTests(TestCase):
                 create_order("lost")
                 connection.close()
                 create_order("too late")
-            assert orders() == ["before", "after"]
-        assert orders() == ["before", "after"]
+            assert order_numbers() == ["before", "after"]
+        assert order_numbers() == ["before", "after"]
 
     def test_writes_can_be_exempted_from_rollback_of_emulated_transaction(self) -> None:
         for name, error in {"kept": None, "undone": ZeroDivisionError()}.items():
             with emulate_autocommit(), suppress(ZeroDivisionError), transaction.atomic():
                 create_order(name)
                 with bypass_current_transaction("default"), bypass_current_transaction("default"):
-                    assert name in orders()
+                    assert name in order_numbers()
                     create_order(f"apart, {name}")
                 if error is not None:
                     raise error
-        assert orders() == ["before", "kept", "apart, kept", "apart, undone"]
+        assert order_numbers() == ["before", "kept", "apart, kept", "apart, undone"]
 
     def test_broken_test_transaction_raises_transaction_management_error(self) -> None:
         with suppress(IntegrityError):
@@ -161,4 +161,4 @@ def test_leaving_emulated_autocommit_resets_connection_outside_test_case() -> No
             connections["default"] is original
         )  # A replacement would still be open when the test database is dropped.
         assert connection.get_autocommit() and not connection.in_atomic_block
-    assert orders() == ["0", "1", "2"]
+    assert order_numbers() == ["0", "1", "2"]

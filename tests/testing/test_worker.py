@@ -13,7 +13,7 @@ from django_pgqueue.models import Job, Rejection
 from django_pgqueue.testing.worker import InlineWorker
 from testproject import consumer
 from tests.testing import tasks
-from tests.testing.tasks import orders
+from tests.testing.tasks import order_numbers
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +39,7 @@ class InlineWorkerTests(TestCase):
             assert (result.verdict, result.state) == (Verdict.ACCEPTED, State.DONE)
             assert Job.objects.get(pk=job).worker_ids == [self.worker.id]
             assert self.worker.claim(job) is None  # it is not ready any more
-        assert orders() == [
+        assert order_numbers() == [
             "order",
             "order_async",
             "atomic_order",
@@ -56,9 +56,9 @@ class InlineWorkerTests(TestCase):
         assert claimed_job is not None
         assert consumer.release(claimed_job.lease) == Verdict.ACCEPTED
         assert self.worker.run(claimed_job) is None
-        assert (orders(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
+        assert (order_numbers(), Rejection.objects.get().verdict) == ([], Verdict.NOT_RUNNING)
         assert self.process_job(job).verdict == Verdict.ACCEPTED
-        assert orders() == ["late"]
+        assert order_numbers() == ["late"]
 
     def test_keyboard_interrupt_propagates(self) -> None:
         job = int(tasks.interrupt.enqueue().id)

@@ -25,5 +25,5 @@ def get_page(site: Site, url: str) -> str:
     status, text = site.run(
         "page = browser.get(url, follow=True); page.status_code, page.content.decode()", url=url
     )
-    assert status == 200
+    assert status == 200, status
     return unescape(text)

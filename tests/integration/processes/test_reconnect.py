@@ -7,12 +7,10 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from testproject.lab.servers import Server
-from tests.integration.processes.workers import start_proxied_worker
+from tests.integration.processes.workers import pools, start_proxied_worker
 from tests.support.harness import ProcessHarness, Worker
 
 TASKS = "tests.integration.processes.reconnect_tasks"
-
-pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 
 
 @pytest.fixture(autouse=True)
@@ -281,9 +279,8 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
     started = start(isolated_harness, "enter", "complete")
     isolated_harness.wait(lambda: bool(isolated_harness.sessions(worker, "loop")), "the loop is connected")
     with jobs_disconnected(isolated_harness, server):
-        unstarted = isolated_harness.enqueue(
-            f"{TASKS}.transactional", max_attempts=1
-        )  # It waits before its function starts.
+        # It waits before its function starts.
+        unstarted = isolated_harness.enqueue(f"{TASKS}.transactional", max_attempts=1)
         enter_blocks(isolated_harness, worker, [started, unstarted])
         worker.stop()
         isolated_harness.wait(

@@ -42,9 +42,8 @@ def wait_until_released(harness: ProcessHarness, jobs: list[int]) -> None:
 
 def test_renamed_task_survives_rolling_deploy_and_rollback(harness: ProcessHarness, tmp_path: Path) -> None:
     new = start_worker(harness, tmp_path, "new")
-    for job in enqueue_single_attempt_jobs(
-        harness, "send", 5
-    ):  # Enqueued by a web process with the old code.
+    # Enqueued by a web process with the old code.
+    for job in enqueue_single_attempt_jobs(harness, "send", 5):
         harness.wait_state(job, "done", TIMEOUT_SECONDS)
     new.stop()
     new.wait(TIMEOUT_SECONDS)

@@ -58,7 +58,7 @@ def test_block_is_rolled_back_without_terminating_a_session(harness: ProcessHarn
 @pytest.mark.slow
 def test_child_that_holds_the_gil_in_a_block_is_killed_and_uses_an_attempt(harness: ProcessHarness) -> None:
     job = harness.enqueue(f"{TASKS}.hold_gil_in_block", max_attempts=2)
-    worker = start_worker(harness, "processes", 1, timeout=0.5)
+    worker = start_worker(harness, "processes", 1, shutdown_timeout=0.5)
     harness.wait_note("written")
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -76,7 +76,7 @@ def test_job_that_loops_over_blocks_survives_more_deploys_than_it_has_attempts(
     job = harness.enqueue(f"{TASKS}.loop_over_blocks", max_attempts=2)
     for generation in (1, 2, 3):
         blocks = len(harness.notes("written"))
-        worker = start_worker(harness, pool, 1, timeout=0.8)
+        worker = start_worker(harness, pool, 1, shutdown_timeout=0.8)
         harness.wait_note("written", count=blocks + 1)
         worker.stop()
         assert worker.wait() == 0

@@ -17,6 +17,9 @@ def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **k
     return harness.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
 
 
-def start_worker(harness: ProcessHarness, pool: str, slots: int, timeout: float = 0, **options) -> Worker:
-    flags = f"--pool {pool} --concurrency {slots} --shutdown-timeout {timeout} --lease 60"
+def start_worker(
+    harness: ProcessHarness, pool: str, slots: int, shutdown_timeout: float = 0, **options
+) -> Worker:
+    """Start a worker whose leases outlast the test. By default, a shutdown interrupts its jobs immediately."""
+    flags = f"--pool {pool} --concurrency {slots} --shutdown-timeout {shutdown_timeout} --lease 60"
     return harness.worker(*flags.split(), **options)

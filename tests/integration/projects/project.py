@@ -113,11 +113,13 @@ class Project:
 
 
 def insert_jobs(site: Project, *names: str) -> None:
+    """Insert a job with one attempt for each of these tasks in `mysite.tasks`."""
     values = ", ".join(f"('mysite.tasks.{name}', 1)" for name in names)
     site.sql(f"INSERT INTO django_pgqueue_job (task, max_attempts) VALUES {values} RETURNING id")
 
 
 def add_celery(site: Project) -> None:
+    """Give the project a Celery app that uses the queue as its transport."""
     site.append(
         "mysite/settings.py",
         """
