@@ -279,7 +279,7 @@ def test_job_with_one_attempt_waits_for_database_until_shutdown_timeout(
     started = start(isolated_harness, "enter", "complete")
     isolated_harness.wait(lambda: bool(isolated_harness.sessions(worker, "loop")), "the loop is connected")
     with jobs_disconnected(isolated_harness, server):
-        # It waits before its function starts.
+        # This job waits before its function starts.
         unstarted = isolated_harness.enqueue(f"{TASKS}.transactional", max_attempts=1)
         enter_blocks(isolated_harness, worker, [started, unstarted])
         worker.stop()
