@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 from psycopg.sql import Literal
@@ -225,7 +225,7 @@ def _compile_query(jobs: QuerySet[Job], conditions: Sequence[str]) -> str:
         "id", "attempts", "max_attempts", "has_rate_limit", "needs_isolation", "expires_at", "payload"
     )
     sql, params = rows.query.get_compiler(using=rows.db).as_sql()
-    return str(sql % tuple(Literal(value).as_string() for value in params))
+    return str(sql % tuple(Literal(value).as_string(connections[rows.db].connection) for value in params))
 
 
 def fetch_leases(
