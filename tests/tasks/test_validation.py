@@ -28,6 +28,17 @@ def test_number_in_place_of_duration_suggests_timedelta(option):
     assert charge.using(**{option: timedelta(seconds=30)}) != charge
 
 
+@pytest.mark.parametrize("option", ["timeout", "timeout_grace", "lease", "expires", "run_after"])
+@pytest.mark.parametrize("seconds", [-1, 0, 0.01, 0.1, 10**12, float("inf"), float("nan")])
+def test_suggested_timedelta_is_accepted(option, seconds):
+    with pytest.raises(InvalidTask, match=f"{option} must be") as raised:
+        charge.using(**{option: seconds})
+    is_valid = seconds == 0.1 or (seconds in (0, 0.01) and option in ("timeout_grace", "run_after"))
+    assert ("Use timedelta" in str(raised.value)) == is_valid
+    if is_valid:
+        charge.using(**{option: timedelta(seconds=seconds)})
+
+
 def test_number_in_place_of_limit_suggests_concurrency():
     with pytest.raises(InvalidTask, match="concurrency=2"):
         task(charge.func, limit=2)
