@@ -7,18 +7,19 @@ from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import connection
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import JobContext
+from django_pgqueue import JobContext, chain
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
-from django_pgqueue.models import Job
+from django_pgqueue.models import Failure, Job
 from django_pgqueue.operations import cancel, retry
 from django_pgqueue.tasks.backends import get_signal_sender
 from testproject.consumer import complete, fail, release
@@ -183,6 +184,32 @@ def test_job_that_operator_retries_is_ready_again_and_keeps_its_history() -> Non
     result.refresh()
     assert (result.status, result.finished_at) == (TaskResultStatus.READY, None)
     assert (result.worker_ids, len(result.errors)) == ([WORKER], 1)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "load",
+    [
+        lambda result: succeed.get_result(result.id),
+        lambda result: async_to_sync(succeed.aget_result)(result.id),
+        lambda result: result.refresh(),
+        lambda result: async_to_sync(result.arefresh)(),
+    ],
+    ids=["get_result", "aget_result", "refresh", "arefresh"],
+)
+def test_result_without_failures_takes_one_query(load: Any, django_assert_num_queries: Any) -> None:
+    Failure.objects.create(job_id=succeed.enqueue(1).id, generation=1, kind="error")
+    result = succeed.enqueue(2)
+    with django_assert_num_queries(1):
+        load(result)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_restored_workflow_step_lists_its_error_although_it_was_never_claimed() -> None:
+    first, second = chain(succeed.s(1), succeed.s(2)).enqueue()
+    assert cancel(first) and retry(first)
+    second.refresh()
+    assert (second.status, second.attempts, len(second.errors)) == (TaskResultStatus.READY, 0, 1)
 
 
 @pytest.mark.django_db
