@@ -36,7 +36,7 @@ MAX_PREFETCH_BYTES = 16 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobSelection:
+class ClaimFilter:
     """Which ready jobs a claim may take.
 
     Attributes:
@@ -77,7 +77,7 @@ class ClaimSize:
     max_isolated: int | None = None
 
 
-ANY_JOB = JobSelection()
+ANY_JOB = ClaimFilter()
 ONE_JOB = ClaimSize()
 
 # `jobs.reclaim` shares these two fragments.
@@ -145,7 +145,7 @@ _statements: dict[tuple[str, ...], str] = {}
 def claim(
     *,
     worker: str,
-    selection: JobSelection = ANY_JOB,
+    claim_filter: ClaimFilter = ANY_JOB,
     size: ClaimSize = ONE_JOB,
     lease: timedelta = LEASE.default,
     using: str | None = None,
@@ -154,7 +154,7 @@ def claim(
 
     Args:
         worker: The ID of the claiming worker.
-        selection: Which jobs to consider.
+        claim_filter: Which jobs to consider.
         size: How many jobs to take.
         lease: The lease duration, counted on the database clock.
         using: The database alias. Defaults to the queue's database.
@@ -166,11 +166,11 @@ def claim(
         DatabaseError: If the statement or the commit fails.
     """
     using = get_queue_database(using)
-    queues = get_queues_with_ready_jobs(using=using) if selection.queues is None else selection.queues
+    queues = get_queues_with_ready_jobs(using=using) if claim_filter.queues is None else claim_filter.queues
     if not queues or size.limit < 1:
         return []
-    params = {"worker": worker, "lease": lease, **_build_params(queues, selection, size)}
-    conditions = _get_conditions(selection, size)
+    params = {"worker": worker, "lease": lease, **_build_params(queues, claim_filter, size)}
+    conditions = _get_conditions(claim_filter, size)
     variant = (using, *conditions)
 
     with transaction.atomic(using=using, savepoint=False):
@@ -181,15 +181,15 @@ def claim(
         return sort_by_priority(fetch_leases(_statements[variant], params, worker, lease, using))
 
 
-def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSize) -> dict[str, Any]:
-    positions = [selection.after.get(queue, QUEUE_START) for queue in queues]
+def _build_params(queues: Sequence[str], claim_filter: ClaimFilter, size: ClaimSize) -> dict[str, Any]:
+    positions = [claim_filter.after.get(queue, QUEUE_START) for queue in queues]
     free_slots = size.limit if size.free_slots is None else size.free_slots
     return {
         "queues": list(queues),
         "after_priorities": [priority for priority, _ in positions],
         "after_ids": [job_id for _, job_id in positions],
-        "only_ids": list(selection.only_ids or ()),
-        "skip_tasks": list(selection.skip_tasks),
+        "only_ids": list(claim_filter.only_ids or ()),
+        "skip_tasks": list(claim_filter.skip_tasks),
         "limit": size.limit,
         "free_slots": free_slots,
         "reserves": size.may_reserve and free_slots < size.limit,
@@ -198,18 +198,18 @@ def _build_params(queues: Sequence[str], selection: JobSelection, size: ClaimSiz
     }
 
 
-def _get_conditions(selection: JobSelection, size: ClaimSize) -> list[str]:
+def _get_conditions(claim_filter: ClaimFilter, size: ClaimSize) -> list[str]:
     """Return further conditions for the locking query. They refer to CLAIM's parameters and its `wanted` row."""
     conditions = [
         "django_pgqueue_job.queue = wanted.queue"
         " AND ((-django_pgqueue_job.priority), django_pgqueue_job.id) > (wanted.negated_priority, wanted.id)"
     ]
     # COALESCE hides a condition from the planner, which would otherwise expect no rows and sort the whole queue.
-    if selection.skip_tasks:
+    if claim_filter.skip_tasks:
         conditions.append("COALESCE(django_pgqueue_job.task <> ALL (%(skip_tasks)s::text[]), true)")
     if size.max_isolated == 0:
         conditions.append("COALESCE(NOT django_pgqueue_job.needs_isolation, true)")
-    if selection.only_ids is not None:
+    if claim_filter.only_ids is not None:
         conditions.append("django_pgqueue_job.id = ANY (%(only_ids)s::bigint[])")
     return conditions
 

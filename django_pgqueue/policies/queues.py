@@ -19,7 +19,7 @@ from django.db import transaction
 
 from ..constants import ALL_QUEUES, LEASE
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES, ClaimSize, JobSelection, claim, get_queues_with_ready_jobs
+from ..jobs.claim import READY_QUEUES, ClaimFilter, ClaimSize, claim, get_queues_with_ready_jobs
 from ..jobs.lease import QUEUE_START, Lease, QueuePosition
 from ..log import log_extra, logger
 
@@ -89,7 +89,7 @@ def load_queue_settings(*, check_ready: Sequence[str] | None, using: str) -> Que
 
 
 def claim_within_limits(
-    selection: JobSelection,
+    claim_filter: ClaimFilter,
     size: ClaimSize,
     queue_settings: QueueSettings,
     *,
@@ -101,20 +101,22 @@ def claim_within_limits(
 ) -> ClaimResult:
     """Claim ready jobs as `jobs.claim.claim()` does, but within each queue's concurrency limit.
 
-    `selection` must name its queues, none of which may be paused. No more than `size.free_slots` jobs are claimed from
-    a queue with a concurrency limit, because even a job that has not started counts against the limit.
+    `claim_filter` must name its queues, none of which may be paused. No more than `size.free_slots` jobs are claimed
+    from a queue with a concurrency limit, because even a job that has not started counts against the limit.
 
     With `strict_order`, a queue with a concurrency limit keeps its place between the other queues, at the cost of
     more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another transaction has locked
     the queue while one of its jobs could start.
     """
-    assert selection.queues is not None, "The caller must choose the queues, to leave out the paused ones."
-    queues, limit = selection.queues, size.limit
+    assert claim_filter.queues is not None, "The caller must choose the queues, to leave out the paused ones."
+    queues, limit = claim_filter.queues, size.limit
     free_slots = limit if size.free_slots is None else size.free_slots
     limited = [name for name in queues if name in queue_settings.limited]
     unlimited = [name for name in queues if name not in queue_settings.limited]
     if not limited:
-        return ClaimResult(claim(worker=worker, selection=selection, size=size, lease=lease, using=using))
+        return ClaimResult(
+            claim(worker=worker, claim_filter=claim_filter, size=size, lease=lease, using=using)
+        )
     claimed: list[Lease] = []
 
     def claim_more(names: list[str], *, limit: int, free_slots: int | None = None) -> list[Lease]:
@@ -123,7 +125,7 @@ def claim_within_limits(
             max_isolated -= sum(bool(each.needs_isolation) for each in claimed)
         return claim(
             worker=worker,
-            selection=replace(selection, queues=names),
+            claim_filter=replace(claim_filter, queues=names),
             size=replace(size, limit=limit, free_slots=free_slots, max_isolated=max_isolated),
             lease=lease,
             using=using,

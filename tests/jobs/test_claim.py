@@ -10,7 +10,7 @@ from django.db import IntegrityError, OperationalError, connection, transaction
 
 from django_pgqueue.constants import MAX_GENERATION, State, Verdict
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
 from testproject import consumer
@@ -57,15 +57,15 @@ def test_out_of_range_priority_violates_constraint(priority):
 def test_claim_takes_only_ready_jobs_in_requested_queues():
     a, b, _ = new_job(queue="a"), new_job(queue="b"), new_job(queue="c")
     new_job(queue="a", state="scheduled")
-    assert claimed_ids(selection=JobSelection(queues=["a", "b"]), size=ClaimSize(limit=10)) == [a, b]
-    assert claimed_ids(selection=JobSelection(queues=["nobody's"]), size=ClaimSize(limit=10)) == []
+    assert claimed_ids(claim_filter=ClaimFilter(queues=["a", "b"]), size=ClaimSize(limit=10)) == [a, b]
+    assert claimed_ids(claim_filter=ClaimFilter(queues=["nobody's"]), size=ClaimSize(limit=10)) == []
 
 
 def test_claiming_from_an_empty_list_of_queues_returns_no_jobs():
     a, b = new_job(queue="a"), new_job(queue="b")
-    assert claimed_ids(selection=JobSelection(queues=[]), size=ClaimSize(limit=10)) == []
+    assert claimed_ids(claim_filter=ClaimFilter(queues=[]), size=ClaimSize(limit=10)) == []
     assert claimed_ids(size=ClaimSize(limit=0)) == []
-    assert claimed_ids(selection=JobSelection(queues=None), size=ClaimSize(limit=10)) == [a, b]
+    assert claimed_ids(claim_filter=ClaimFilter(queues=None), size=ClaimSize(limit=10)) == [a, b]
 
 
 @pytest.mark.parametrize(
@@ -76,12 +76,12 @@ def test_queue_names_match_literally(name):
     new_job(queue="other")
     job_id = new_job(queue=name)
     assert set(claim.get_queues_with_ready_jobs(using="default")) == {"other", name}
-    assert claimed_ids(selection=JobSelection(queues=[name]), size=ClaimSize(limit=10)) == [job_id]
+    assert claimed_ids(claim_filter=ClaimFilter(queues=[name]), size=ClaimSize(limit=10)) == [job_id]
 
 
 def test_queues_are_claimed_in_listed_order():
     a, b = new_jobs(3, queue="a"), new_jobs(3, queue="b")
-    assert claimed_ids(selection=JobSelection(queues=["b", "a"]), size=ClaimSize(limit=4)) == sorted(
+    assert claimed_ids(claim_filter=ClaimFilter(queues=["b", "a"]), size=ClaimSize(limit=4)) == sorted(
         [*b, a[0]]
     )
 
@@ -103,7 +103,7 @@ def test_claim_locks_only_claimed_rows(queues):
     for queue in "abc":
         new_jobs(20, queue=queue)
     with transaction.atomic():
-        claimed = claimed_ids(selection=JobSelection(queues=queues), size=ClaimSize(limit=7))
+        claimed = claimed_ids(claim_filter=ClaimFilter(queues=queues), size=ClaimSize(limit=7))
         assert len(claimed) == 7
         assert locked_ids() == set(claimed)
 
@@ -131,7 +131,7 @@ def test_claim_respects_limit_with_stale_planner_statistics():
         assert (
             len(
                 claim.claim(
-                    worker="A", selection=JobSelection(queues=["default", "other"]), size=ClaimSize(limit=5)
+                    worker="A", claim_filter=ClaimFilter(queues=["default", "other"]), size=ClaimSize(limit=5)
                 )
             )
             == 5
@@ -213,7 +213,9 @@ def test_job_inserted_with_raw_sql_can_be_claimed():
 def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert_num_queries):
     new_jobs(50)
     with django_assert_num_queries(3):  # BEGIN, the statement, COMMIT
-        leases = claim.claim(worker="A", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=50))
+        leases = claim.claim(
+            worker="A", claim_filter=ClaimFilter(queues=["default"]), size=ClaimSize(limit=50)
+        )
     with django_assert_num_queries(1):
         consumer.renew(leases)
     with django_assert_num_queries(3), transaction.atomic():
@@ -394,7 +396,7 @@ def test_only_jobs_that_need_isolation_count_towards_its_maximum():
 
 def test_claim_with_job_ids_takes_no_other_job():
     _, selected = new_jobs(2)
-    assert claimed_ids(selection=JobSelection(only_ids=[selected]), size=ClaimSize(limit=2)) == [selected]
+    assert claimed_ids(claim_filter=ClaimFilter(only_ids=[selected]), size=ClaimSize(limit=2)) == [selected]
 
 
 def test_queue_without_ready_jobs_is_not_listed():
@@ -412,12 +414,12 @@ def test_job_that_is_no_longer_running_has_no_orphaned_lease():
 
 def test_claim_that_can_take_no_job_runs_no_query(django_assert_num_queries):
     with django_assert_num_queries(0):
-        assert claimed_ids(selection=JobSelection(queues=[])) == []
-        assert claimed_ids(selection=JobSelection(queues=["default"]), size=ClaimSize(limit=0)) == []
+        assert claimed_ids(claim_filter=ClaimFilter(queues=[])) == []
+        assert claimed_ids(claim_filter=ClaimFilter(queues=["default"]), size=ClaimSize(limit=0)) == []
         assert reclaim.reclaim(worker="A", limit=0) == []
 
 
 def test_claim_starts_after_the_cursor():
     lower, at_cursor, later, _ = (new_job(priority=priority) for priority in (-1, 0, 0, 1))
-    selection = JobSelection(after={"default": (0, at_cursor)})
-    assert claimed_ids(selection=selection, size=ClaimSize(limit=4)) == [later, lower]
+    claim_filter = ClaimFilter(after={"default": (0, at_cursor)})
+    assert claimed_ids(claim_filter=claim_filter, size=ClaimSize(limit=4)) == [later, lower]

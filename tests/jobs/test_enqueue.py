@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from django_pgqueue import InvalidPayload, chain, step, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
-from django_pgqueue.jobs.claim import JobSelection, claim
+from django_pgqueue.jobs.claim import ClaimFilter, claim
 from django_pgqueue.models import Job
 from testproject.consumer import complete
 from testproject.shop.models import Order
@@ -392,7 +392,7 @@ VALUES = st.recursive(
 @given(args=st.lists(VALUES, max_size=3), kwargs=st.dictionaries(TEXT, VALUES, max_size=3))
 def test_arbitrary_json_arguments_round_trip_unchanged(args: list[object], kwargs: dict[str, object]) -> None:
     noop.using(queue_name="reports").enqueue(*args, **kwargs)
-    (lease,) = claim(worker=WORKER, selection=JobSelection(queues=["reports"]))
+    (lease,) = claim(worker=WORKER, claim_filter=ClaimFilter(queues=["reports"]))
     assert lease.arguments() == (args, kwargs)
     assert complete(lease) == Verdict.ACCEPTED
 
@@ -427,7 +427,7 @@ def test_long_unicode_unique_key_and_queue_name_are_accepted(settings) -> None:
     key, queue = "ключ😀-" * 42, "очередь😀-" * 11
     result = noop.using(unique_key=key, queue_name=queue).enqueue()
     assert noop.using(unique_key=key, queue_name=queue).enqueue().id == result.id
-    (lease,) = claim(worker=WORKER, selection=JobSelection(queues=[queue]))
+    (lease,) = claim(worker=WORKER, claim_filter=ClaimFilter(queues=[queue]))
     assert complete(lease) == Verdict.ACCEPTED
 
 

@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import operations
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.models import Job, Queue
 from django_pgqueue.policies.queues import QueueSettings, claim_within_limits, load_queue_settings
 from testproject import consumer
@@ -91,8 +91,8 @@ def test_expired_lease_counts_toward_queue_concurrency() -> None:
 
 
 def claim_five(queues, queue_settings, free_slots=5):
-    selection, size = JobSelection(queues=queues), ClaimSize(limit=5, free_slots=free_slots)
-    return claim_within_limits(selection, size, queue_settings, worker="w", using="default")
+    claim_filter, size = ClaimFilter(queues=queues), ClaimSize(limit=5, free_slots=free_slots)
+    return claim_within_limits(claim_filter, size, queue_settings, worker="w", using="default")
 
 
 def test_claim_skips_queue_locked_by_another_transaction() -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.policies.queues import SLOW_LOOKUP_SAMPLES, QueueSelector, QueueSettings
 from testproject.lab.waiting import until
 from tests.support.harness import ProcessHarness
@@ -29,7 +29,7 @@ def test_small_queue_is_not_starved_by_large_queues():
     rare = new_job(queue="rare", priority=-100)
     selector = QueueSelector(["full", "fuller", "rare"], frozenset(), using="default")
     claims = [
-        claimed_ids(selection=JobSelection(queues=selector.rotate_queues()), size=ClaimSize(limit=10))
+        claimed_ids(claim_filter=ClaimFilter(queues=selector.rotate_queues()), size=ClaimSize(limit=10))
         for _ in range(3)
     ]
     assert sum(rare in claim for claim in claims) == 1
@@ -42,7 +42,8 @@ def test_small_queue_is_not_starved_when_serving_all_queues():
     rare = new_job(queue="rare")
     selector = QueueSelector(None, frozenset(), using="default")
     assert any(
-        rare in claimed_ids(selection=JobSelection(queues=selector.rotate_queues()), size=ClaimSize(limit=5))
+        rare
+        in claimed_ids(claim_filter=ClaimFilter(queues=selector.rotate_queues()), size=ClaimSize(limit=5))
         for _ in range(2)
     )
 
@@ -199,7 +200,7 @@ def test_claim_skips_already_scanned_rows_only_while_vacuum_is_blocked(
             selector.request_queue_lookup()
             queues = selector.rotate_queues()
         selector.record_claim(
-            jobs_claim.claim(worker="A", selection=JobSelection(queues=queues)), requested=1
+            jobs_claim.claim(worker="A", claim_filter=ClaimFilter(queues=queues)), requested=1
         )
         return selector.get_claim_start_positions()
 

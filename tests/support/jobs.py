@@ -28,7 +28,7 @@ def new_jobs(count: int, **columns: Any) -> list[int]:
 
 
 def claim_one(worker: str = "A", queues: list[str] | None = None, **kwargs: Any) -> Lease:
-    (lease,) = claim.claim(worker=worker, selection=claim.JobSelection(queues=queues), **kwargs)
+    (lease,) = claim.claim(worker=worker, claim_filter=claim.ClaimFilter(queues=queues), **kwargs)
     return lease
 
 
@@ -37,9 +37,9 @@ def claim_with_queue_settings(
 ) -> list[Lease]:
     """Claim ready jobs as a new worker does, respecting queue pauses and queue concurrency."""
     selector = QueueSelector(queues, frozenset(), using="default")
-    selection, size = claim.JobSelection(queues=selector.rotate_queues()), claim.ClaimSize(limit=limit)
+    claim_filter, size = claim.ClaimFilter(queues=selector.rotate_queues()), claim.ClaimSize(limit=limit)
     return claim_within_limits(
-        selection, size, selector.queue_settings, worker=worker, lease=lease, using="default"
+        claim_filter, size, selector.queue_settings, worker=worker, lease=lease, using="default"
     ).leases
 
 

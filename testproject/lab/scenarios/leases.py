@@ -11,7 +11,7 @@ from django.db import connections, transaction
 from django_pgqueue import operations
 from django_pgqueue.constants import LEASE, FencingMode
 from django_pgqueue.jobs import claim, reclaim
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Rejection
 from testproject import consumer
@@ -87,7 +87,7 @@ def stale_writes(lab: ScenarioContext) -> None:
 def lost_claim_commit(lab: ScenarioContext) -> None:
     lab.enqueue("plain")
     with transaction.atomic(using=ALIAS):
-        (first,) = claim.claim(worker="worker-A", selection=JobSelection(queues=["default"]), using=ALIAS)
+        (first,) = claim.claim(worker="worker-A", claim_filter=ClaimFilter(queues=["default"]), using=ALIAS)
         lab.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(first))
         transaction.set_rollback(True, using=ALIAS)
     lab.record.event("the claim is rolled back")
@@ -111,7 +111,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         connections[ALIAS].close()
 
     with transaction.atomic(using=ALIAS):
-        (lease,) = claim.claim(worker="worker-A", selection=JobSelection(queues=["default"]), using=ALIAS)
+        (lease,) = claim.claim(worker="worker-A", claim_filter=ClaimFilter(queues=["default"]), using=ALIAS)
         lab.record.call("claim.claim(worker='worker-A'), not committed", _describe_lease(lease))
         canceller = threading.Thread(target=cancel, daemon=True)
         canceller.start()
@@ -135,7 +135,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
 
 def _claim(lab: ScenarioContext, letter: str, *, lease: timedelta = LEASE.default) -> Lease:
     (claimed,) = claim.claim(
-        worker=f"worker-{letter}", selection=JobSelection(queues=["default"]), lease=lease, using=ALIAS
+        worker=f"worker-{letter}", claim_filter=ClaimFilter(queues=["default"]), lease=lease, using=ALIAS
     )
     lab.record.call(
         f"claim.claim(worker='worker-{letter}', lease={lease.total_seconds():g} s)", _describe_lease(claimed)

@@ -8,7 +8,7 @@ from typing import Any
 from django.db import connections
 
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 
 from ..context import ScenarioContext
 from ..scenario import Scenarios
@@ -69,7 +69,7 @@ def _our_claim(session: Session) -> str:
 
     with connections[ALIAS].execute_wrapper(catch):
         # No such queue: nothing is claimed, and only the statement's text is wanted.
-        claim.claim(worker="worker-A", selection=JobSelection(queues=["no such queue"]), using=ALIAS)
+        claim.claim(worker="worker-A", claim_filter=ClaimFilter(queues=["no such queue"]), using=ALIAS)
     return caught[-1].replace("no such queue", "default")
 
 

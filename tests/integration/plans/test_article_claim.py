@@ -4,7 +4,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_pgqueue.jobs import claim, reclaim
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 from tests.integration.articles.statements import ARTICLES_CLAIM
 from tests.integration.plans.explain import explain
 
@@ -36,7 +36,7 @@ def test_separate_queries_for_ready_and_expired_jobs_are_cheaper_than_one_combin
         run(ARTICLES_INDEX)
         combined = explain(lambda: run(ARTICLES_CLAIM), using="default")
         ready = explain(
-            lambda: claim.claim(worker="w", selection=JobSelection(queues=["default"])), using="default"
+            lambda: claim.claim(worker="w", claim_filter=ClaimFilter(queues=["default"])), using="default"
         )
         expired = explain(lambda: reclaim.reclaim(worker="w"), using="default")
         transaction.set_rollback(True)

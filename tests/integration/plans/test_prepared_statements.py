@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.db.connections import enable_prepared_statements
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim, renew
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.models import Job
 from tests.integration.plans.explain import explain
 from tests.support.jobs import new_job, new_jobs
@@ -64,7 +64,7 @@ def fetch_row(statement):
 def claim_and_complete(limit):
     """Reclaim, claim and complete jobs as the worker loop does. Return the leases."""
     taken = reclaim.reclaim(worker="w", limit=limit) + claim.claim(
-        worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=limit)
+        worker="w", claim_filter=ClaimFilter(queues=["default"]), size=ClaimSize(limit=limit)
     )
     with transaction.atomic():
         finish.save_outcomes([outcomes.AttemptOutcome.done(lease) for lease in taken], using="default")
@@ -128,7 +128,7 @@ def test_prepared_claim_always_uses_generic_plan():
         assert (
             len(
                 claim.claim(
-                    worker="w", selection=JobSelection(queues=["default"]), size=ClaimSize(limit=number + 1)
+                    worker="w", claim_filter=ClaimFilter(queues=["default"]), size=ClaimSize(limit=number + 1)
                 )
             )
             == 1

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.jobs import claim as jobs_claim
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.models import LimitState
 from django_pgqueue.policies.limits import (
     KEYS_WITH_CAPACITY,
@@ -50,7 +50,7 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
         cursor.execute(FILL)
     for prepared in (False, True):
         claim = explain(
-            lambda: jobs_claim.claim(worker="A", selection=JobSelection(queues=["default"])),
+            lambda: jobs_claim.claim(worker="A", claim_filter=ClaimFilter(queues=["default"])),
             using="default",
             prepared=prepared,
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from django_pgqueue.jobs import claim, finish, outcomes, renew
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
 from tests.integration.plans.explain import Plan, explain
 
@@ -32,10 +32,10 @@ def measure_job_wal() -> dict[str, int]:
     enqueue(one, notify=False, using="default")
     plans: dict[str, Plan] = {
         "claim": explain(
-            lambda: claim.claim(worker="w", selection=JobSelection(queues=["default"])), using="default"
+            lambda: claim.claim(worker="w", claim_filter=ClaimFilter(queues=["default"])), using="default"
         )
     }
-    held = claim.claim(worker="w", selection=JobSelection(queues=["default"]))
+    held = claim.claim(worker="w", claim_filter=ClaimFilter(queues=["default"]))
     plans["renew"] = explain(lambda: renew.extend_leases(held, using="default"), using="default")
     completions = [outcomes.AttemptOutcome.done(lease) for lease in held]
     plans["end"] = explain(lambda: finish.save_outcomes(completions, using="default"), using="default")

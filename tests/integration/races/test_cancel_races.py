@@ -8,7 +8,7 @@ from django.db import transaction
 from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.models import Rejection
 from testproject import consumer
 from tests.support.concurrency import DatabaseThread, run_in_lockstep, wait_until_blocked
@@ -25,7 +25,7 @@ def test_cancel_racing_with_claim_prevents_start_or_requests_cancellation():
     replies, claims = run_in_lockstep(
         ROUNDS,
         lambda number: operations.cancel(job_ids[number]),
-        lambda number: claim.claim(worker="A", selection=JobSelection(queues=[f"q{number}"])),
+        lambda number: claim.claim(worker="A", claim_filter=ClaimFilter(queues=[f"q{number}"])),
     )
     messages = Counter(reply.message for reply in replies)
     assert set(messages) <= {"cancelled", "cancellation requested"}

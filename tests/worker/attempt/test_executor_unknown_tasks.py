@@ -16,7 +16,7 @@ from django.db.models import F
 from django_pgqueue import task
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
 from django_pgqueue.jobs import claim
-from django_pgqueue.jobs.claim import ClaimSize, JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Failure, Job
@@ -312,7 +312,7 @@ def test_claim_skips_jobs_of_unknown_tasks() -> None:
     new_jobs(3, task="shop.new", priority=9)
     known = new_job(task="shop.old")
     (lease,) = claim.claim(
-        worker="A", selection=JobSelection(skip_tasks=["shop.new"]), size=ClaimSize(limit=4)
+        worker="A", claim_filter=ClaimFilter(skip_tasks=["shop.new"]), size=ClaimSize(limit=4)
     )
     assert lease.job_id == known
     complete(lease)

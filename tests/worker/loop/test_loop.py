@@ -10,7 +10,7 @@ from psycopg.pq import TransactionStatus
 
 from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.jobs import claim, finish, outcomes
-from django_pgqueue.jobs.claim import JobSelection
+from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.models import Job
 from tests.support.harness import ProcessHarness
 from tests.worker.batches import run_worker, succeed
@@ -20,7 +20,7 @@ from tests.worker.batches import run_worker, succeed
 def test_read_only_error_while_saving_outcome_does_not_fail_job() -> None:
     job = Job.objects.create(task="x")
     (lease,) = claim.claim(
-        worker="w", selection=JobSelection(queues=["default"]), lease=timedelta(seconds=30)
+        worker="w", claim_filter=ClaimFilter(queues=["default"]), lease=timedelta(seconds=30)
     )
     errors: list[DatabaseError] = []
 
