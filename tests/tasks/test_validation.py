@@ -45,6 +45,12 @@ def test_number_in_place_of_limit_suggests_concurrency():
     assert task(charge.func, concurrency=2).concurrency == 2
 
 
+@pytest.mark.parametrize("limit", [0, -1, True, 2**31])
+def test_invalid_concurrency_is_not_suggested_in_place_of_limit(limit):
+    with pytest.raises(InvalidTask, match=f"limit must be a string.*not {limit}"):
+        task(charge.func, limit=limit)
+
+
 def inject_client(func):
     return wraps(func)(lambda *args, **kwargs: func("client", *args, **kwargs))
 
