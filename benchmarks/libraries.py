@@ -51,11 +51,11 @@ LIBRARIES = {
         backend="django_pgqueue.backend.PgQueueBackend",
         worker="-m django runworker",
         candidates=(
-            Tuning(1, "--concurrency 2"),
             Tuning(1, "--concurrency 8"),
             Tuning(2, "--pool threads --concurrency 4"),
+            Tuning(2, "--pool threads --concurrency 4 --prefetch-time 0.2"),
         ),
-        remote=Tuning(1, "--concurrency 8"),
+        remote=Tuning(2, "--pool threads --concurrency 4 --prefetch-time 0.2"),
         backlog=16_000,
     ),
     "celery": Library(
@@ -79,11 +79,11 @@ LIBRARIES = {
         worker="-m django runworker",
         # Like Celery's solo pool, the thread pool runs jobs in the worker's own process.
         candidates=(
-            Tuning(2, "--pool threads --concurrency 4"),
+            Tuning(2, "--pool threads --concurrency 4 --prefetch-time 0.2"),
             Tuning(1, "--concurrency 4"),
             Tuning(1, "--concurrency 8"),
         ),
-        remote=Tuning(2, "--pool threads --concurrency 4"),
+        remote=Tuning(2, "--pool threads --concurrency 4 --prefetch-time 0.2"),
         backlog=4_000,
     ),
     "django-ox": Library(
@@ -115,11 +115,11 @@ LIBRARIES = {
         worker="-m benchmarks.adapters.pgqueuer",
         # Without a limit on concurrent tasks, the first worker would claim the whole backlog.
         candidates=(
-            Tuning(1, "--threads 8 --batch-size 50 --max-concurrent-tasks 100"),
+            Tuning(2, "--threads 4 --batch-size 100 --max-concurrent-tasks 200"),
             Tuning(2, "--threads 4 --batch-size 50 --max-concurrent-tasks 100"),
             Tuning(2, "--threads 2 --batch-size 50 --max-concurrent-tasks 100"),
         ),
-        remote=Tuning(2, "--threads 4 --batch-size 50 --max-concurrent-tasks 100"),
+        remote=Tuning(2, "--threads 4 --batch-size 100 --max-concurrent-tasks 200"),
         backlog=12_000,
     ),
     "procrastinate": Library(
