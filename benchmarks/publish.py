@@ -176,19 +176,29 @@ def render_overhead(results: Results) -> str:
     return render_table(("ORM job", "Worker", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
-def render_readme(results: Results) -> str:
+def render_readme_defaults(results: Results) -> str:
     rate = round(results.median("orm/pgqueue/defaults"), -2)
+    ratios = {
+        name: median(results.ratios("orm/pgqueue/defaults", f"orm/{name}/defaults")) for name in LIBRARIES
+    }
+    cores = results.facts["CPU"].rpartition(", ")[2]
+    return (
+        f"With default settings on {cores}, one worker ran about {rate:,.0f} short jobs per second, "
+        f"{ratios['pgqueuer']:.1f} times as many as PgQueuer and {ratios['celery']:.1f} times as many as Celery "
+        "with Redis."
+    )
+
+
+def render_readme_costs(results: Results) -> str:
     pick_up = {name: results.median(f"latency/{name}/defaults/p50") for name in LIBRARIES}
     shares = [
         median(results.ratios(f"celery/celery-pgqueue/{name}", f"celery/celery/{name}"))
         for name in CELERY_CASES
         if name.startswith("acks_late=False")
     ]
-    cores = results.facts["CPU"].rpartition(", ")[2]
     return (
-        f"On {cores}, one worker with default settings ran about {rate:,.0f} short jobs per second, so your tasks "
-        f"will usually set the pace. An idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
-        f"{pick_up['celery']:.1f} ms for Celery with Redis and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
+        f"An idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
+        f"{pick_up['celery']:.1f} ms for Celery and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
         f"Very short Celery tasks without `acks_late` run on this queue at {min(shares):.0%} to {max(shares):.0%} of "
         "their speed on Redis (with two children and persistent connections)."
     )
@@ -240,7 +250,8 @@ SECTIONS = {
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
-    "readme": render_readme,
+    "readme-defaults": render_readme_defaults,
+    "readme-costs": render_readme_costs,
     "memory": render_memory,
     "idle": render_idle,
     "rate-limits": render_rate_limits,
