@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from functools import partial
+from unittest import mock
 
 import pytest
 from django.db import DatabaseError, InternalError, connection
@@ -12,6 +13,7 @@ from django_pgqueue.db.errors import is_transient_error
 from django_pgqueue.jobs import claim, finish, outcomes
 from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.models import Job
+from django_pgqueue.worker.leases import LeaseRegistry
 from tests.support.harness import ProcessHarness
 from tests.worker.batches import run_worker, succeed
 
@@ -68,6 +70,17 @@ def test_every_claim_runs_through_django_cursor_inside_atomic_block() -> None:
     for sql, in_atomic_block, status in claims:
         assert "FOR UPDATE SKIP LOCKED" in sql
         assert in_atomic_block and status == TransactionStatus.INTRANS
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(("flags", "seconds"), [([], 0.025), (["--prefetch-time", "0.2"], 0.1)])
+def test_worker_waits_for_outcomes_for_half_of_the_prefetch_time(flags: list[str], seconds: float) -> None:
+    succeed.enqueue_many(range(50))
+    with mock.patch.object(
+        LeaseRegistry, "gather_outcomes", autospec=True, side_effect=LeaseRegistry.gather_outcomes
+    ) as gather:
+        run_worker(*flags)
+    assert {call.args[-1] for call in gather.call_args_list} == {seconds}
 
 
 @pytest.mark.parametrize("is_draining", [False, pytest.param(True, marks=pytest.mark.slow)])
