@@ -198,7 +198,7 @@ def render_readme_costs(results: Results) -> str:
     ]
     return (
         f"An idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
-        f"{pick_up['celery']:.1f} ms for Celery and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
+        f"{pick_up['celery']:.1f} ms for Celery with Redis and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
         f"Very short Celery tasks without `acks_late` run on this queue at {min(shares):.0%} to {max(shares):.0%} of "
         "their speed on Redis (with two children and persistent connections)."
     )

@@ -56,6 +56,6 @@ class Results:
 
 def format_number(value: float) -> str:
     """Format a value with fewer decimals the larger it is."""
-    if value >= 100:
+    if round(value, 1) >= 100:
         return f"{value:,.0f}"
     return f"{value:.2f}" if value < 10 else f"{value:.1f}"
