@@ -1,6 +1,8 @@
-"""Scenarios that kill workers while jobs wait for a concurrency limit or a paused queue."""
+"""Scenarios that kill or stop workers while jobs wait for a concurrency limit or a paused queue."""
 
 from __future__ import annotations
+
+from functools import partial
 
 from .. import invariants, sql_markers
 from ..context import LEASE_SECONDS, ScenarioContext
@@ -8,6 +10,7 @@ from ..scenario import Scenarios
 
 scenarios = Scenarios("limits")
 
+DEPLOYS = 4
 PEAK_ACTIVE_JOBS = """
     SELECT max(active) FROM (
         SELECT sum((state IN ('ready', 'running'))::int - (was IN ('ready', 'running'))::int) OVER (ORDER BY n)
@@ -73,6 +76,30 @@ def paused_queue(lab: ScenarioContext) -> None:
     lab.wait_for_state(lost, "done", 2)
     lab.wait_for_state(waiting, "done", 1)
     lab.stop_workers()
+    invariants.check(lab)
+
+
+@scenarios.add(
+    "rolling-deploy", "Workers are replaced during a job with a limit of one: two runs never overlap"
+)
+def rolling_deploy(lab: ScenarioContext) -> None:
+    start_worker = partial(lab.worker, pool="processes", concurrency=2, more=["--shutdown-timeout", "0.2"])
+    lab.enqueue("tidy", 2, concurrency_limit=1, gate="go")
+    old = start_worker("0")
+    for deploy in range(1, DEPLOYS + 1):
+        lab.wait_for_query(f"{old.name} is running a job", "SELECT count(*) = %s FROM lab_marks", deploy)
+        new = start_worker(str(deploy))
+        old.stop()
+        lab.record.event(f"SIGTERM to {old.name}")
+        lab.check(f"{old.name} stopped gracefully", old.wait(30) == 0, old.returncode)
+        old = new
+    lab.open_gate("go")
+    lab.wait_for_all_jobs()
+    lab.stop_workers()
+
+    steps = [kind for (kind,) in lab.observer.run("SELECT kind FROM lab_effects ORDER BY n")]
+    lab.check("each run ended before the next started", steps == ["started", "ended"] * (DEPLOYS + 2), steps)
+    lab.check_value("the deploys used no attempt", "SELECT max(attempts) FROM django_pgqueue_job", 1)
     invariants.check(lab)
 
 

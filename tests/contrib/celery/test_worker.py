@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from testproject.lab.processes import Process
+from testproject.lab.waiting import until
 
 from .harness import Site
 
@@ -261,6 +262,8 @@ def test_task_that_survived_its_soft_limit_is_released_at_shutdown_timeout(
 
     worker.stop()
 
+    until(lambda: site.jobs(key)[0].state == "ready", "the job is released")
+    assert "cleaned up" in site.events(key)
     assert worker.wait() == 0, worker.output
     assert [(job.state, job.attempts) for job in site.jobs(key)] == [("ready", 0)]
 

@@ -122,14 +122,15 @@ def test_timeout_is_suspended_only_during_commit(context: JobContext, block: str
     ("first", "second", "expected"),
     [
         (StopReason.CANCEL, StopReason.TIMEOUT, StopReason.TIMEOUT),
-        (StopReason.SHUTDOWN, StopReason.TIMEOUT, StopReason.TIMEOUT),
+        (StopReason.SHUTDOWN, StopReason.TIMEOUT, StopReason.SHUTDOWN),
+        (StopReason.SHUTDOWN, StopReason.CANCEL, StopReason.SHUTDOWN),
         (StopReason.TIMEOUT, StopReason.CANCEL, StopReason.TIMEOUT),
         (StopReason.TIMEOUT, StopReason.SHUTDOWN, StopReason.TIMEOUT),
         (StopReason.CANCEL, StopReason.SHUTDOWN, StopReason.SHUTDOWN),
         (StopReason.CANCEL, StopReason.CANCEL, StopReason.CANCEL),
     ],
 )
-def test_later_stop_reason_replaces_any_reason_but_timeout(
+def test_stop_reason_replaces_one_of_lower_precedence_except_a_hard_timeout(
     first: StopReason, second: StopReason, expected: StopReason
 ) -> None:
     """A request that changes nothing must not restart the grace period."""

@@ -1,0 +1,167 @@
+"""At the shutdown timeout, a job in a child process stops before it is released."""
+
+import pytest
+
+from django_pgqueue import operations
+from testproject.lab.proxy import Proxy
+from tests.integration.processes import cleanup_tasks as tasks
+from tests.integration.processes.workers import start_proxied_worker, start_worker
+from tests.support.harness import ProcessHarness, Worker
+
+TASKS = tasks.__name__
+RELEASED = {"state": "ready", "generation": 1, "attempts": 0}
+
+
+def stop(worker: Worker) -> None:
+    worker.stop()
+    assert worker.wait() == 0, worker.output
+
+
+def deploy(harness: ProcessHarness) -> None:
+    """Replace a worker that is running a job with one that is ready to take it."""
+    old = start_worker(harness, "processes", 2)
+    harness.wait_note("started")
+    harness.worker("--pool", "threads", "--interval", "0.02")
+    stop(old)
+
+
+def get_steps(harness: ProcessHarness) -> list[str]:
+    return [note["what"] for note in harness.notes() if note["what"] != "job_failed"]
+
+
+def test_next_run_does_not_find_the_lock_of_the_interrupted_run(harness: ProcessHarness) -> None:
+    job = harness.enqueue(f"{TASKS}.work_unless_locked")
+    deploy(harness)
+    assert harness.wait_state(job, "done")["result"] == "worked"
+    assert get_steps(harness) == ["started", "ended", "started", "ended"]
+    harness.assert_job(job, generation=2, attempts=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["run_alone", "arun_alone", "run_subprocess_alone"])
+def test_runs_under_a_concurrency_limit_do_not_overlap(harness: ProcessHarness, name: str) -> None:
+    for _ in range(2):
+        getattr(tasks, name).enqueue()
+    deploy(harness)
+    harness.wait(lambda: len(get_steps(harness)) >= 3, "the next run has started")
+    assert get_steps(harness) == ["started", "ended", "started"]
+
+
+@pytest.mark.slow
+def test_failure_callback_starts_after_the_cleanup(harness: ProcessHarness) -> None:
+    job = int(tasks.run_once.enqueue().id)
+    deploy(harness)
+    harness.wait_note("callback")
+    assert get_steps(harness) == ["started", "ended", "callback"]
+    assert harness.failures(job)[0][1] == "interrupted"
+
+
+@pytest.mark.slow
+def test_job_failed_is_sent_after_the_last_child_has_exited(harness: ProcessHarness) -> None:
+    job = harness.enqueue(f"{TASKS}.run_once", max_attempts=1)
+    worker = start_worker(harness, "processes", 1)
+    harness.wait_note("started")
+    stop(worker)
+    assert [note["what"] for note in harness.notes(job=job)] == ["started", "ended", "job_failed"]
+    assert "Starting a replacement" not in worker.output
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("audit_table")
+@pytest.mark.parametrize("name", ["clean_up_after_query", "aclean_up_after_query"])
+def test_task_that_is_interrupted_in_a_query_can_clean_up_with_queries(
+    harness: ProcessHarness, name: str
+) -> None:
+    jobs = [harness.enqueue(f"{TASKS}.{name}", block) for block in ("", "atomic", "fence", "complete")]
+    worker = start_worker(harness, "processes", len(jobs))
+    harness.wait(
+        lambda: [row["wait_event"] for row in harness.sessions(worker)].count("PgSleep") == len(jobs),
+        "every job is in its query",
+    )
+    stop(worker)
+    assert [row["job_id"] for row in harness.sql("SELECT job_id FROM process_audit ORDER BY 1")] == jobs
+    harness.assert_jobs(jobs, **RELEASED)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("audit_table")
+@pytest.mark.parametrize("has_own_atomic", [False, True])
+def test_no_commit_loses_its_callback(harness: ProcessHarness, has_own_atomic: bool) -> None:
+    jobs = [harness.enqueue(f"{TASKS}.commit_with_callbacks", has_own_atomic) for _ in range(3)]
+    worker = start_worker(harness, "processes", len(jobs))
+    for job in jobs:
+        harness.wait_note("callback", job)
+    stop(worker)
+    commits = {(row["job_id"], row["generation"]) for row in harness.sql("SELECT * FROM process_audit")}
+    assert {(note["job"], note["number"]) for note in harness.notes("callback")} == commits
+    harness.assert_jobs(jobs, **RELEASED)
+
+
+@pytest.mark.slow
+def test_loop_over_once_frees_its_lock_and_is_finished_after_a_restart(harness: ProcessHarness) -> None:
+    job = harness.enqueue(f"{TASKS}.send_emails")
+    worker = start_worker(harness, "processes", 1)
+    harness.wait_note("sent", count=2)
+    stop(worker)
+    harness.assert_job(job, **RELEASED)
+    assert not (harness.folder / "lock").exists()
+    assert harness.rejections(job) == []
+
+    start_worker(harness, "processes", 1)
+    harness.wait_state(job, "done")
+    assert {note["number"] for note in harness.notes("sent")} == set(range(tasks.EMAILS))
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("shutdown_timeout", [0, 0.5])
+def test_swallowed_interruption_saves_no_result(harness: ProcessHarness, shutdown_timeout: float) -> None:
+    jobs = [harness.enqueue(f"{TASKS}.swallow", then) for then in ("return", "complete", "save")]
+    jobs += [harness.enqueue(f"{TASKS}.aswallow", then) for then in ("return", "save")]
+    worker = start_worker(harness, "processes", len(jobs), shutdown_timeout)
+    harness.wait_note("started", count=len(jobs))
+    stop(worker)
+    assert sorted(note["job"] for note in harness.notes("swallowed")) == jobs
+    harness.assert_jobs(jobs, result=None, **RELEASED)
+    assert harness.count("django_pgqueue_effect") == 0
+
+
+@pytest.mark.slow
+def test_task_that_ignores_every_interruption_is_killed_before_its_release(harness: ProcessHarness) -> None:
+    job = harness.enqueue(f"{TASKS}.ignore_every_interruption")
+    worker = start_worker(harness, "processes", 1)
+    harness.wait_note("running")
+    worker.stop()
+    harness.wait_state(job, "ready")
+    notes_at_release = harness.notes()
+    assert worker.wait() == 0, worker.output
+    assert harness.notes() == notes_at_release
+    harness.assert_job(job, **RELEASED)
+
+
+@pytest.mark.slow
+def test_cancelled_job_with_one_attempt_is_killed_in_its_cleanup(harness: ProcessHarness) -> None:
+    job = int(tasks.clean_up_forever.enqueue().id)
+    worker = start_worker(harness, "processes", 1, settings={"tasks": {"TIMEOUT_GRACE": 60}})
+    harness.wait_note("started")
+    operations.cancel(job)
+    harness.wait_note("cleaning")
+    stop(worker)
+    harness.assert_job(job, state="cancelled")
+    assert get_steps(harness) == ["started", "cleaning"]
+
+
+@pytest.mark.slow
+def test_task_that_continues_after_completion_cleans_up_during_an_outage(
+    isolated_harness: ProcessHarness, proxy: Proxy
+) -> None:
+    harness = isolated_harness
+    job = harness.enqueue(f"{TASKS}.work_after_completion")
+    worker = start_proxied_worker(harness, proxy, "--pool", "processes", "--shutdown-timeout", "0")
+    harness.wait_note("started")
+    proxy.refusing = True
+    proxy.cut()
+    worker.wait_for_output("The database is unavailable")
+    stop(worker)
+    assert get_steps(harness) == ["started", "ended"]
+    harness.assert_job(job, state="done")
