@@ -8,6 +8,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `block-SIGNAL`: Block a receiver of that signal until the gate `receivers` opens.
 - `finished`, `finished-late`: Record `task_finished` in a slow receiver.
 - `finished-promptly`: Record `task_finished` without a delay.
+- `hang-once`: Block the first call of a `task_finished` receiver until the gate `receivers` opens.
 - `no-children`: Fail to spawn child processes until the gate `children` opens.
 - `no-birth`: Hang child processes at startup.
 - `late-cancellation`: Notice a cancellation only once the job is committing.
@@ -36,6 +37,7 @@ import os
 import sys
 import threading
 import time
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -91,6 +93,8 @@ class ProcessesConfig(AppConfig):
 
             for module in (service, stuck_commits, processes, threads):
                 replace_attribute(module, "STUCK_SECONDS", 2.0 if "impatient" in FAULTS else 600.0)
+        if "hang-once" in FAULTS:
+            task_finished.connect(block_first_receiver)
         if FAULTS & {"finished", "finished-late"}:
             task_finished.connect(record_finished_slowly)
         if "finished-promptly" in FAULTS:
@@ -168,6 +172,15 @@ def block_receiver(**kwargs: Any) -> None:
 
     note("blocks")
     wait_for_gate("receivers")
+
+
+def block_first_receiver(task_result: Any, **kwargs: Any) -> None:
+    from .notes import FILES, note, wait_for_gate
+
+    with suppress(FileExistsError):
+        (FILES / "has-blocked").touch(exist_ok=False)
+        note("blocks", job=int(task_result.id))
+        wait_for_gate("receivers", seconds=600)
 
 
 def make_signal_recorder(name: str) -> Any:
