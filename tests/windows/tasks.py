@@ -1,5 +1,6 @@
 import asyncio
 import signal
+import sys
 from importlib import import_module
 
 from asgiref.sync import sync_to_async
@@ -39,6 +40,11 @@ def create_celery_group() -> None:
 def wait_at_gate() -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(%s)", [GATE])
+
+
+@task(max_attempts=1)
+def print_line() -> None:
+    sys.stdout.write("A line.\n")
 
 
 @task
