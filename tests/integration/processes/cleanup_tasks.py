@@ -15,6 +15,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 
 from django_pgqueue import JobContext, task
+from django_pgqueue.models import Job
 
 from .notes import FILES, note, wait_for_gate
 
@@ -113,6 +114,7 @@ def clean_up_after_query(context: JobContext, block: str) -> None:
     try:
         run_long_query(context, block)
     finally:
+        time.sleep(CLEANUP_SECONDS)
         write(context, 0)
 
 
@@ -121,7 +123,26 @@ async def aclean_up_after_query(context: JobContext, block: str) -> None:
     try:
         await sync_to_async(run_long_query)(context, block)
     finally:
+        await asyncio.sleep(CLEANUP_SECONDS)
         await sync_to_async(write)(context, 0)
+
+
+@task(takes_context=True)
+def clean_up_inside_block(context: JobContext, block: str) -> None:
+    with getattr(context, block)():
+        try:
+            note("started", job=context.job_id)
+            wait_for_gate("never")
+        finally:
+            note("cleaned up", job=Job.objects.get(pk=context.job_id).pk)
+
+
+@task(takes_context=True)
+def query_on_own_thread(context: JobContext) -> None:
+    async def query() -> None:
+        await sync_to_async(run_long_query)(context, "")
+
+    asyncio.run(query())
 
 
 @task(takes_context=True)

@@ -29,6 +29,10 @@ def get_steps(harness: ProcessHarness) -> list[str]:
     return [note["what"] for note in harness.notes() if note["what"] != "job_failed"]
 
 
+def count_long_queries(harness: ProcessHarness, worker: Worker) -> int:
+    return [row["wait_event"] for row in harness.sessions(worker)].count("PgSleep")
+
+
 def test_next_run_does_not_find_the_lock_of_the_interrupted_run(harness: ProcessHarness) -> None:
     job = harness.enqueue(f"{TASKS}.work_unless_locked")
     deploy(harness)
@@ -74,13 +78,30 @@ def test_task_that_is_interrupted_in_a_query_can_clean_up_with_queries(
 ) -> None:
     jobs = [harness.enqueue(f"{TASKS}.{name}", block) for block in ("", "atomic", "fence", "complete")]
     worker = start_worker(harness, "processes", len(jobs))
-    harness.wait(
-        lambda: [row["wait_event"] for row in harness.sessions(worker)].count("PgSleep") == len(jobs),
-        "every job is in its query",
-    )
+    harness.wait(lambda: count_long_queries(harness, worker) == len(jobs), "every job is in its query")
     stop(worker)
     assert [row["job_id"] for row in harness.sql("SELECT job_id FROM process_audit ORDER BY 1")] == jobs
     harness.assert_jobs(jobs, **RELEASED)
+
+
+@pytest.mark.slow
+def test_task_can_clean_up_with_queries_inside_its_block(harness: ProcessHarness) -> None:
+    jobs = [harness.enqueue(f"{TASKS}.clean_up_inside_block", block) for block in ("fence", "complete")]
+    worker = start_worker(harness, "processes", len(jobs))
+    harness.wait_note("started", count=len(jobs))
+    stop(worker)
+    assert sorted(note["job"] for note in harness.notes("cleaned up")) == jobs
+    harness.assert_jobs(jobs, **RELEASED)
+
+
+@pytest.mark.slow
+def test_query_on_another_thread_does_not_outlive_the_job(harness: ProcessHarness) -> None:
+    job = harness.enqueue(f"{TASKS}.query_on_own_thread")
+    worker = start_worker(harness, "processes", 1)
+    harness.wait(lambda: count_long_queries(harness, worker) == 1, "the job is in its query")
+    stop(worker)
+    assert count_long_queries(harness, worker) == 0
+    harness.assert_job(job, **RELEASED)
 
 
 @pytest.mark.slow
