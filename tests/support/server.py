@@ -8,8 +8,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import psycopg
+
 from testproject import MANAGE, embedded
-from testproject.lab.servers import Server, get_server_user, make_shared_directory
+from testproject.lab.servers import SUPERUSER, Server, get_server_user, make_shared_directory
 
 
 @contextmanager
@@ -31,6 +33,21 @@ def throwaway_server(*, tcp: bool = False) -> Iterator[Server]:
     finally:
         server.close()
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def create_role_with_password(server: Server) -> None:
+    """Create or reset the role `app`, which needs the password `old`. Every other role stays trusted."""
+    rules = server.data / "pg_hba.conf"
+    with psycopg.connect(server.url, autocommit=True) as session:
+        if not session.execute("SELECT FROM pg_roles WHERE rolname = 'app'").rowcount:
+            session.execute(f"CREATE ROLE app LOGIN IN ROLE {SUPERUSER}")
+            rules.write_text(
+                f"local all app scram-sha-256\nhost all app all scram-sha-256\n{rules.read_text()}"
+            )
+            server.stop()  # Unlike a reload, a restart is known to have taken effect.
+            server.start()
+    with psycopg.connect(server.url, autocommit=True) as session:
+        session.execute("ALTER ROLE app PASSWORD 'old' CONNECTION LIMIT -1")
 
 
 def _migrate(server: Server) -> None:

@@ -26,11 +26,17 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
 - `short-runaway`: Stop the worker after a terminated job has computed for 0.2 seconds.
 - `short-idle-timeout`: Close idle job connections after half a second.
+- `short-refusals`: A job or a worker gives up after its login has been refused for one second, unless work is at risk.
+- `short-refusals-at-risk`: It gives up after two seconds if work is at risk.
+- `secret-store`: Fetch the password for each login, as `fetch_passwords_from_store()` describes.
+- `block-errors`: Block a log handler for errors until the gate `receivers` opens.
+- `no-event-loop`: Fail to create the event loop for async tasks.
 - `short-loop-limits`: Stop after the event loop is blocked for two seconds, and configure no shutdown timeout, as in
   a Celery project. The limit that applies regardless is one second.
 """
 
 import errno
+import json
 import logging
 import multiprocessing
 import os
@@ -159,6 +165,17 @@ class ProcessesConfig(AppConfig):
             )
             replace_attribute(event_loops, "BLOCKED_AFTER_SECONDS", 2.0)
             replace_attribute(loop, "SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=1)))
+        if "short-refusals" in FAULTS:
+            shorten_waits_for_refused_logins()
+        if "secret-store" in FAULTS:
+            fetch_passwords_from_store()
+        if "block-errors" in FAULTS:
+            for handler in (logging.StreamHandler(), BlockingHandler(logging.ERROR)):
+                logging.getLogger("django_pgqueue").addHandler(handler)
+        if "no-event-loop" in FAULTS:
+            from django_pgqueue.worker.attempt.event_loops import SharedEventLoop
+
+            replace_attribute(SharedEventLoop, "get_or_start_thread", raise_error_without_descriptors)
         if "ready-query" in FAULTS:
             query_backend_pid()
 
@@ -288,12 +305,62 @@ def fail_child_spawns() -> None:
     replace_attribute(processes.ProcessPool, "_start_child_process", fail_until_gate_opens)
 
 
+def shorten_waits_for_refused_logins() -> None:
+    from django_pgqueue.jobs.running import reconnect, transactions
+    from django_pgqueue.worker.loop import login_check, loop
+
+    replace_attribute(reconnect, "MAX_REFUSED_SECONDS", 1.0)
+    replace_attribute(login_check, "EXIT_AFTER_SECONDS", 1.0)
+    for module in (login_check, loop):
+        replace_attribute(module, "LOGIN_CHECK_SECONDS", 0.1)
+    if "short-refusals-at-risk" in FAULTS:
+        for module in (login_check, reconnect, transactions):
+            replace_attribute(module, "MAX_REFUSED_SECONDS_AT_RISK", 2.0)
+
+
+def fetch_passwords_from_store() -> None:
+    """Let the JSON file `secrets` replace the password of a `job`, the `worker` itself, or the database `other`.
+
+    The value `down` raises an error instead, and `hang` blocks until the gate `store` opens.
+    """
+    from django.db.backends.postgresql.base import DatabaseWrapper
+
+    from django_pgqueue.log import CURRENT_JOB
+
+    from .notes import FILES, note, wait_for_gate
+
+    get_params = DatabaseWrapper.get_connection_params
+
+    def get_params_from_store(wrapper: DatabaseWrapper) -> dict[str, Any]:
+        client = "other" if wrapper.alias == "other" else "job" if CURRENT_JOB.get() else "worker"
+        secrets = json.loads((FILES / "secrets").read_text())
+        if client not in secrets:
+            return get_params(wrapper)
+        note(f"{client} fetches")
+        if secrets[client] == "down":
+            raise RuntimeError("the secret store is down")
+        if secrets[client] == "hang":
+            wait_for_gate("store", seconds=600)
+        return {**get_params(wrapper), "password": secrets[client]}
+
+    replace_attribute(DatabaseWrapper, "get_connection_params", get_params_from_store)
+
+
+def raise_error_without_descriptors(*args: Any) -> None:
+    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+
 def query_backend_pid() -> int:
     from django.db import connection
 
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return cursor.fetchone()[0]
+
+
+class BlockingHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        block_receiver()
 
 
 class RaisingHandler(logging.Handler):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
 from asgiref.sync import sync_to_async
-from django.db import OperationalError, close_old_connections, connection, transaction
+from django.db import OperationalError, close_old_connections, connection, connections, transaction
 
 from django_pgqueue import JobContext, Middleware, RunningAttempt, task
 
@@ -60,6 +60,16 @@ async def read_effect(context: JobContext) -> None:
 @task(takes_context=True, transactional=True)
 def transactional(context: JobContext) -> None:
     write(context)
+
+
+@task()
+def connect(alias: str = "default") -> None:
+    connections[alias].ensure_connection()
+
+
+@task()
+async def aconnect() -> None:
+    await sync_to_async(connect.func)()
 
 
 @task(takes_context=True)

@@ -3,16 +3,15 @@
 A symbolic link to a server's socket directory stands in for the host name that moves.
 """
 
-import re
 from collections.abc import Iterator
 from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from testproject.lab.servers import Server
+from tests.integration.processes.workers import probe
 from tests.support.harness import ProcessHarness, Worker
 from tests.support.server import throwaway_server
 
@@ -62,14 +61,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         with closing(ProcessHarness(new.url, tmp_path / "stage")) as harness:
             harness.sql("CREATE TABLE plain_rows (n int)", url=old.url)
             yield Cluster(old, new, harness)
-
-
-def probe(worker: Worker, path: str) -> int:
-    """Return the HTTP status of one of the worker's health probes."""
-    (address,) = re.findall(r"http://(\S+)/readyz", worker.output)
-    with closing(HTTPConnection(address, timeout=10)) as client:
-        client.request("GET", path)
-        return client.getresponse().status
 
 
 @pytest.mark.parametrize("pool", ["processes", "threads"])

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import closing
+from http.client import HTTPConnection
+
 import pytest
 
 from testproject.lab.proxy import Proxy
@@ -15,6 +19,14 @@ def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **k
     params = proxy.target.params
     url = f"postgres://{params['user']}@127.0.0.1:{params['port']}/{params['dbname']}?sslmode=disable&gssencmode=disable"
     return harness.worker(*flags, env={"PGQUEUE_DATABASE_URL": url}, **kwargs)
+
+
+def probe(worker: Worker, path: str) -> int:
+    """Return the HTTP status of one of the worker's health probes."""
+    (address,) = re.findall(r"http://(\S+)/readyz", worker.output)
+    with closing(HTTPConnection(address, timeout=10)) as client:
+        client.request("GET", path)
+        return client.getresponse().status
 
 
 def start_worker(

@@ -415,7 +415,7 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
             assert all(
                 remedy in error for remedy in ("worker_started", "--pool threads", "CHILD_INITIALIZER")
             )
-            assert probe() == (503, "the worker has no thread or child process that can run jobs\n")
+            assert probe() == (503, "the worker has no slot that can run jobs, or cannot log in\n")
             (site.folder / "fixed").touch()
             until(lambda: probe()[0] == 200, "the worker is ready")
         finally:

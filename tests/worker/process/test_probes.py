@@ -139,7 +139,7 @@ def test_worker_whose_pool_cannot_run_jobs_passes_liveness_probe_but_fails_readi
     monkeypatch.setattr(probes, "STUCK_AFTER", timedelta(seconds=60))
     live, ready = start(health_port=ANY_PORT).urls
     until(lambda: http_get(ready)[0] == 200, "the worker is ready", within=WAIT_TIMEOUT)
-    reason = "the worker has no thread or child process that can run jobs\n"
+    reason = "the worker has no slot that can run jobs, or cannot log in\n"
     with monkeypatch.context() as patch:
         patch.setattr(ThreadPool, "is_ready", False)
         assert http_get(ready) == (503, reason)
