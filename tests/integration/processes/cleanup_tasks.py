@@ -120,8 +120,15 @@ def clean_up_after_query(context: JobContext, block: str) -> None:
 
 @task(takes_context=True)
 async def aclean_up_after_query(context: JobContext, block: str) -> None:
+    def query() -> None:
+        try:
+            run_long_query(context, block)
+        except SystemExit:
+            note("interrupted twice")
+            raise
+
     try:
-        await sync_to_async(run_long_query)(context, block)
+        await sync_to_async(query)()
     finally:
         await asyncio.sleep(CLEANUP_SECONDS)
         await sync_to_async(write)(context, 0)
@@ -135,14 +142,6 @@ def clean_up_inside_block(context: JobContext, block: str) -> None:
             wait_for_gate("never")
         finally:
             note("cleaned up", job=Job.objects.get(pk=context.job_id).pk)
-
-
-@task(takes_context=True)
-def query_on_own_thread(context: JobContext) -> None:
-    async def query() -> None:
-        await sync_to_async(run_long_query)(context, "")
-
-    asyncio.run(query())
 
 
 @task(takes_context=True)

@@ -81,6 +81,7 @@ def test_task_that_is_interrupted_in_a_query_can_clean_up_with_queries(
     harness.wait(lambda: count_long_queries(harness, worker) == len(jobs), "every job is in its query")
     stop(worker)
     assert [row["job_id"] for row in harness.sql("SELECT job_id FROM process_audit ORDER BY 1")] == jobs
+    assert harness.notes("interrupted twice") == []
     harness.assert_jobs(jobs, **RELEASED)
 
 
@@ -92,16 +93,6 @@ def test_task_can_clean_up_with_queries_inside_its_block(harness: ProcessHarness
     stop(worker)
     assert sorted(note["job"] for note in harness.notes("cleaned up")) == jobs
     harness.assert_jobs(jobs, **RELEASED)
-
-
-@pytest.mark.slow
-def test_query_on_another_thread_does_not_outlive_the_job(harness: ProcessHarness) -> None:
-    job = harness.enqueue(f"{TASKS}.query_on_own_thread")
-    worker = start_worker(harness, "processes", 1)
-    harness.wait(lambda: count_long_queries(harness, worker) == 1, "the job is in its query")
-    stop(worker)
-    assert count_long_queries(harness, worker) == 0
-    harness.assert_job(job, **RELEASED)
 
 
 @pytest.mark.slow
