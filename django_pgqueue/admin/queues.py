@@ -254,7 +254,7 @@ class QueueAdmin(StatusPageAdmin):
             title=capfirst(_("all queues")),
             badge=_render_health_badge(obj.overview),
             summary=[_get_health_reason(obj.overview)],
-            buttons=[button] if self.has_change_permission(request) else [],
+            buttons=[button] if self.has_change_permission(request, obj) else [],
         )
         if obj.name == ALL_QUEUES:
             return page
@@ -284,9 +284,9 @@ class QueueAdmin(StatusPageAdmin):
         """Handle the POST request from the "Pause" or "Resume" button on a queue's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        if not self.has_change_permission(request):
-            raise PermissionDenied
         name = unquote(queue_id)
+        if not self.has_change_permission(request, self.get_object(request, name)):
+            raise PermissionDenied
         self.set_paused(request, [name], is_paused=is_paused)
         url = display.admin_url("queue_change", name)
         if self.get_object(request, name) is None:  # A queue that existed only as a pause has no page now.

@@ -207,7 +207,8 @@ class WorkerAdmin(StatusPageAdmin):
         """Handle the POST request from the "Drain" button on a worker's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        if not (self.has_view_permission(request) and self.has_drain_permission(request)):
+        worker = self.get_object(request, unquote(worker_id))
+        if not (self.has_view_permission(request, worker) and self.has_drain_permission(request)):
             raise PermissionDenied
         self.drain_and_report(request, [unquote(worker_id)])
         return HttpResponseRedirect(
@@ -219,8 +220,9 @@ class WorkerAdmin(StatusPageAdmin):
         ids_by_message: dict[str, list[str]] = defaultdict(list)
         for worker_id in ids:
             try:
-                worker = drain_worker(worker_id, by=request.user.get_username(), using=get_queue_database())
-            except ValueError:
+                visible = self.get_queryset(request).get(pk=worker_id)
+                worker = drain_worker(visible.pk, by=request.user.get_username(), using=get_queue_database())
+            except (Worker.DoesNotExist, ValueError):
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 self.log_change(request, Worker(pk=worker.id), _("Drain"))
