@@ -209,6 +209,6 @@ def expired_job_frees_unique_key(name: str) -> Iterator[None]:
 
 @case
 def the_last_progress_is_kept(name: str) -> Iterator[None]:
-    result = policy_tasks.read_rows.enqueue()
+    results = [policy_tasks.read_rows.enqueue(completes) for completes in (False, True)]
     yield
-    assert reload_result(result).progress == (0.8, "rows written")
+    assert [reload_result(result).progress for result in results] == [(0.8, "rows written")] * 2
