@@ -100,6 +100,12 @@ def test_status_report_fits_terminal_width(
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
 
+def test_small_failure_rate_is_not_shown_as_zero(incident: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "200")
+    JobStats.objects.update(claimed=10_000, done=9_996, failed=4)
+    assert get_cells(run_status(), "receipts")[8] == "<0.1%"
+
+
 def test_error_with_several_lines_is_summarized_by_the_first(incident: None) -> None:
     Failure.objects.update(message="Full.\nTry again.")
     failures = run_status().partition("FAILURES")[2]

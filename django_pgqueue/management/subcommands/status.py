@@ -14,11 +14,10 @@ from typing import Any, TypeAlias
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.color import Style, no_style
 from django.utils import translation
-from django.utils.formats import number_format
 
 from ... import operations
 from ...constants import STATUS_TIMEOUT
-from ...formatting import format_duration, format_timings
+from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, ReclaimedJob, Severity
 from ...monitoring.overview import Overview, fetch_recently_reclaimed_jobs
@@ -248,17 +247,11 @@ def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
         format_job_count([status], "failed"),
         "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
         f"{queue.five_minutes.per_minute:,.1f}",
-        "" if hour.failure_rate is None else _format_percent(hour.failure_rate),
+        "" if hour.failure_rate is None else format_percentage(hour.failure_rate),
         format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95),
         format_timings(hour.run_mean, hour.run_p50, hour.run_p95),
         _format_truncated_name_list([escape_unprintable(name) for name in queue.served_by], 1) or "none",
     )
-
-
-def _format_percent(fraction: float) -> str:
-    number = round(fraction * 100, 1)
-    places = 0 if number.is_integer() else 1
-    return f"{number_format(number, places, use_l10n=True)}%"
 
 
 def _build_worker_section(workers: Sequence[WorkerStatus], now: datetime) -> StatusReportSection:
