@@ -84,27 +84,17 @@ def read_selection(jobs: object, using: str | None, *, trust_generations: bool =
     IDs that match no job are kept, so that the operation can report them as skipped. A `Job` or `TaskResult` that was
     loaded as finished counts as finished. With `trust_generations`, a `Job` keeps the generation it was loaded with.
     """
-    databases = iter_queue_databases()
     if is_job_queryset(jobs):
         loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
-        return read_queryset(jobs, choose_job_database("The queryset", loaded_from, using, databases))
-    if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
-        jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
-    if isinstance(jobs, (QuerySet, bytes, bytearray, memoryview)) or not isinstance(jobs, Iterable):
-        raise TypeError(
-            f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
-            " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
-        )
-    references = [(job, *get_job_id_and_database(job, using, databases)) for job in jobs]
-    aliases = sorted({alias for _, _, alias in references}) or [get_queue_database(using)]
-    if len(aliases) > 1:
-        raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
-    ids = sorted({job_id for _, job_id, _ in references if job_id is not None})
+        database = choose_job_database("The queryset", loaded_from, using, iter_queue_databases())
+        return read_queryset(jobs, database)
+    references, database = _resolve_references(jobs, using)
+    ids = sorted({job_id for _, job_id in references if job_id is not None})
     selected = {job_id: SelectedJob(job_id, 0, was_finished=False) for job_id in ids}
     for start in range(0, len(ids), FETCH_SIZE):
-        rows = Job.objects.using(aliases[0]).filter(pk__in=ids[start : start + FETCH_SIZE])
+        rows = Job.objects.using(database).filter(pk__in=ids[start : start + FETCH_SIZE])
         selected.update((job.id, job) for job in _build_jobs(rows.values_list("pk", "generation", "state")))
-    for job, job_id, _ in references:
+    for job, job_id in references:
         if isinstance(job, Job) and job_id is not None:
             if "state" not in job.get_deferred_fields() and job.state in FINISHED_STATES:
                 selected[job_id] = selected[job_id]._replace(was_finished=True)
@@ -112,10 +102,25 @@ def read_selection(jobs: object, using: str | None, *, trust_generations: bool =
                 selected[job_id] = selected[job_id]._replace(generation=job.generation)
         elif job_id is not None and getattr(job, "is_finished", False):  # A TaskResult.
             selected[job_id] = selected[job_id]._replace(was_finished=True)
-    invalid_ids = dict.fromkeys(
-        build_invalid_id_result(job) for job, job_id, _ in references if job_id is None
-    )
-    return JobSelection(selected.values(), aliases[0], list(invalid_ids))
+    invalid_ids = dict.fromkeys(build_invalid_id_result(job) for job, job_id in references if job_id is None)
+    return JobSelection(selected.values(), database, list(invalid_ids))
+
+
+def _resolve_references(jobs: object, using: str | None) -> tuple[list[tuple[object, int | None]], str]:
+    """Check an operation's input. Return each item with its job ID, and the database that has all the jobs."""
+    if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
+        jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
+    if isinstance(jobs, (QuerySet, bytes, bytearray, memoryview)) or not isinstance(jobs, Iterable):
+        raise TypeError(
+            f"Expected a job ID, TaskResult or Job instance, got {jobs!r:.100}. For several jobs, pass an"
+            " iterable of them, or a queryset of jobs such as Job.objects.filter(...)."
+        )
+    databases = iter_queue_databases()
+    references = [(job, *get_job_id_and_database(job, using, databases)) for job in jobs]
+    aliases = sorted({alias for _, _, alias in references}) or [get_queue_database(using)]
+    if len(aliases) > 1:
+        raise ValueError(f"The jobs are in different databases, {aliases}. Make one call for each database.")
+    return [(job, job_id) for job, job_id, _ in references], aliases[0]
 
 
 def read_queryset(queryset: QuerySet[Job, Any], using: str) -> JobSelection:
