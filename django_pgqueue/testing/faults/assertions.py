@@ -300,7 +300,7 @@ _FAILING_RETRY_HINT = (
     "get_or_create(), or put all writes in one `with context.complete():` block."
 )
 _DUPLICATE_EXTERNAL_HINT = (
-    "An effect outside the database, such as an email or a payment, can happen twice, because a worker may "
+    "An effect outside the database, such as an email or a webhook, can happen twice, because a worker may "
     "crash between the call and the commit. Pass `context.idempotency_key` to the service so that it drops "
     "duplicates, and make `observe` count distinct keys. `context.once()` avoids repeated calls only after "
     "it has saved the result."
@@ -312,7 +312,7 @@ _DUPLICATE_EMAIL_HINT = (
     "that block instead, and restore that backend in the test: see docs/topics/email.md."
 )
 _MISSING_EXTERNAL_HINT = (
-    "An effect outside the database, such as an email or a payment, is lost if the worker crashes after a "
+    "An effect outside the database, such as an email or a webhook, is lost if the worker crashes after a "
     "commit that completes the job or makes the next attempt skip the work. Make the call before that commit, "
     "with `context.idempotency_key`, or enqueue a separate job for it in the same transaction."
 )
