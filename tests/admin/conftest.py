@@ -39,7 +39,7 @@ def make_job(db: None) -> Callable[..., Job]:
         defaults: dict[str, Any] = {"task": "shop.tasks.send_receipt", "state": state}
         if state == "running":
             defaults |= {
-                "lease_until": now + timedelta(seconds=30),
+                "lease_until": now + timedelta(minutes=5),
                 "last_attempted_at": now,
                 "started_at": now,
                 "generation": 1,

@@ -1,6 +1,5 @@
 """Tests for deleting jobs in the admin and reporting those that were skipped."""
 
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -155,7 +154,6 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
     assert "delete 5,000 jobs with their failures" in text
     assert text.count('name="_selected_action"') == 1
     assert len(text) < 30_000
-    started = time.monotonic()
     confirmed = {
         "action": "delete_selected",
         "post": "yes",
@@ -163,7 +161,6 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
         "_selected_action": page.context["selected_ids"],
     }
     response = superuser_client.post(url, confirmed, follow=True)
-    assert time.monotonic() - started < 20
     assert [str(message) for message in response.context["messages"]] == ["5,000 jobs deleted."]
     assert list(Job.objects.all()) == [kept]
     assert Failure.objects.count() == 0

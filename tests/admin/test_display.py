@@ -2,10 +2,11 @@
 
 import re
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 from django.db import connection
+from django.db.models import Value
 from django.test import Client
 from django.utils import timezone
 
@@ -17,9 +18,16 @@ BASE = "/admin/django_pgqueue/"
 MakeJob = Callable[..., Job]
 
 
+@pytest.fixture
+def now(monkeypatch: pytest.MonkeyPatch) -> datetime:
+    """Stop the clock from which the admin measures ages, and return its time."""
+    moment = timezone.now()
+    monkeypatch.setattr("django_pgqueue.admin.base.Now", lambda: Value(moment))
+    return moment
+
+
 @pytest.mark.essential
-def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob) -> None:
-    now = timezone.now()
+def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob, now: datetime) -> None:
     waiting = make_job("ready", run_after=now - timedelta(minutes=5))
     due = make_job("scheduled", run_after=now + timedelta(hours=2, seconds=29))
     running = make_job("running", last_attempted_at=now - timedelta(seconds=70))
@@ -27,14 +35,15 @@ def test_age_column_depends_on_job_state(superuser_client: Client, make_job: Mak
     page = superuser_client.get(JOBS)
     assert get_row_cells(page, waiting)["age"].startswith("waiting 5 min")
     assert get_row_cells(page, due)["age"] == "due in 2 h 0 min"
-    assert get_row_cells(page, running)["age"].startswith("running 1 min 1")
+    assert get_row_cells(page, running)["age"].startswith("running 1 min 10 s")
     assert get_row_cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
 @pytest.mark.essential
-def test_job_list_shows_attempt_and_lease_details(superuser_client: Client, make_job: MakeJob) -> None:
-    now = timezone.now()
-    held = make_job("running", lease_until=now + timedelta(seconds=25, milliseconds=900))
+def test_job_list_shows_attempt_and_lease_details(
+    superuser_client: Client, make_job: MakeJob, now: datetime
+) -> None:
+    held = make_job("running", lease_until=now + timedelta(seconds=25))
     lost = make_job(
         "running",
         lease_until=now - timedelta(seconds=40),
@@ -43,9 +52,9 @@ def test_job_list_shows_attempt_and_lease_details(superuser_client: Client, make
         worker_ids=["a:1", "b:2"],
     )
     page = superuser_client.get(JOBS)
-    assert re.search(r"lease: 2\d s left$", get_row_cells(page, held)["task_summary"])
+    assert re.search(r"lease: 25 s left$", get_row_cells(page, held)["task_summary"])
     row = get_row_cells(page, lost)
-    assert re.search(r" b:2 lease: expired 4\d s ago$", row["task_summary"])
+    assert re.search(r" b:2 lease: expired 40 s ago$", row["task_summary"])
     assert (row["attempts"], row["generation"]) == ("2 of 5", "7")
 
 

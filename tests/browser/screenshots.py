@@ -22,7 +22,7 @@ from django_pgqueue import task
 from django_pgqueue.admin.base import ReadOnlyAdmin
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.stats import Histogram
-from tests.support.incident import BEHIND, DEAD, STUCK, SYNC, UNSERVED, Incident, minutes
+from tests.support.incident import BEHIND, DEAD, STUCK, SYNC, UNSERVED, Incident, minutes, seconds
 
 from .checker import PageChecker
 
@@ -48,6 +48,7 @@ def resolve_outages(at: datetime) -> None:
     """Reduce the sample incident to one backlog, a few failures and one rejected completion."""
     Job.objects.filter(queue=UNSERVED).delete()
     Job.objects.filter(queue=STUCK, lease_until__lt=at).delete()
+    Job.objects.filter(state="running").update(lease_until=at + seconds(25))  # As with the default lease.
     Job.objects.filter(queue=STUCK).update(last_attempted_at=at - minutes(4))
     Job.objects.filter(state="ready", run_after__lt=at - minutes(2.5)).delete()
     Job.objects.filter(task=SYNC, finished_at__lt=at - minutes(4)).delete()

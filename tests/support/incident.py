@@ -148,12 +148,12 @@ def _build_expired_lease_jobs(at: datetime) -> Iterator[Job]:
 def _build_running_jobs(at: datetime) -> Iterator[Job]:
     for number in range(4):
         yield _build_claimed_job(
-            at - minutes(70 + number), at + seconds(25), FULL, task="shop.tasks.import_catalogue", queue=STUCK
+            at - minutes(70 + number), at + minutes(5), FULL, task="shop.tasks.import_catalogue", queue=STUCK
         )
     for number in range(5):
         worker = DRAINING if number == 4 else ALIVE
         yield _build_claimed_job(
-            at - seconds(2 + number), at + seconds(25), worker, task="shop.tasks.send_receipt", queue=BEHIND
+            at - seconds(2 + number), at + minutes(5), worker, task="shop.tasks.send_receipt", queue=BEHIND
         )
 
 

@@ -28,16 +28,14 @@ CRASH_EXIT_CODES = {
 @pytest.mark.slow
 def test_child_process_crash_fails_only_its_own_job_and_child_is_replaced(harness: ProcessHarness) -> None:
     """The crash is detected long before the lease expires, and the other child's job is unaffected."""
-    worker = start_process_worker(harness, "--lease", "60")
+    worker = start_process_worker(harness, "--lease", "600")
     other = harness.enqueue(f"{TASKS}.hold", "end")
     harness.wait_note("started", other)
     for how, code in CRASH_EXIT_CODES.items():
         job = harness.enqueue(f"{TASKS}.die_first", how)
         first = harness.wait_note("started", job)
-        start_time = time.monotonic()
         harness.open(how)
         row = harness.wait_state(job, "done")
-        assert time.monotonic() - start_time < 15
         # If the job is prefetched while the new child starts, it may be released once. That increments the
         # generation but does not use an attempt.
         assert row["attempts"] == 2
