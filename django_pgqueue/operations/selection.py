@@ -106,7 +106,7 @@ def read_selection(jobs: object, using: str | None, *, trust_generations: bool =
     return JobSelection(selected.values(), database, list(invalid_ids))
 
 
-def _resolve_references(jobs: object, using: str | None) -> tuple[list[tuple[object, int | None]], str]:
+def _resolve_references(jobs: object, using: str | None) -> tuple[list[tuple[Any, int | None]], str]:
     """Check an operation's input. Return each item with its job ID, and the database that has all the jobs."""
     if isinstance(jobs, QuerySet) and not any(isinstance(row, Model) for row in jobs[:1]):
         jobs = [job_id for job_id in jobs if job_id is not None]  # Another model's column of job IDs.
