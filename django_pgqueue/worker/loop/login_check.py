@@ -18,19 +18,27 @@ EXIT_AFTER_SECONDS = 10.0
 
 @dataclass
 class LoginCheck:
-    """Verifies a job's refused login on a temporary thread and connection. The loop keeps its own, for outcomes."""
+    """Verifies a job's refused login on a temporary connection. The loop keeps its own, to save outcomes.
+
+    The state belongs to the loop, which waits while a temporary thread tries the login and records the result.
+    """
 
     using: str
     registry: LeaseRegistry
     is_stopping: Callable[[], bool]
     stop_worker: Callable[[], None]
-    refused_since: float | None = None  # In monotonic seconds. The worker claims nothing while this is set.
+    refused_since: float | None = None  # In monotonic seconds.
     gave_up: bool = False  # Whether this has stopped the worker.
     _check_at: float = 0.0
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the latest login was refused, so that the worker must claim nothing."""
+        return self.refused_since is not None
+
     def check_if_needed(self, *, was_job_refused: bool) -> None:
         """Try to log in if a job's login, or the latest check, was refused."""
-        if (was_job_refused or self.refused_since) and time.monotonic() >= self._check_at:
+        if (was_job_refused or self.is_refused) and time.monotonic() >= self._check_at:
             run_in_threads(lambda: self.record(find_login_refusal(self.using)), timeout=MAX_WAIT_SECONDS)
             self._check_at = time.monotonic() + LOGIN_CHECK_SECONDS
 

@@ -34,7 +34,7 @@ def test_worker_without_capacity_claims_nothing() -> None:
 
 
 def test_stopping_worker_claims_nothing() -> None:
-    assert plan(is_stopping=True) == plan(is_stopping=True, expired_job=EXPIRED) == NO_CLAIM
+    assert plan(must_not_claim=True) == plan(must_not_claim=True, expired_job=EXPIRED) == NO_CLAIM
 
 
 def test_job_counts_toward_concurrency_until_its_outcome_is_saved() -> None:
