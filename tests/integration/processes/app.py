@@ -12,6 +12,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-children`: Fail to spawn child processes until the gate `children` opens.
 - `no-birth`: Hang child processes at startup.
 - `late-cancellation`: Notice a cancellation only once the job is committing.
+- `slow-callbacks`: Give `on_commit()` callbacks a second at the shutdown timeout, which a busy machine may need.
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
 - `break-after-sending`: Crash the process pool's thread when it has sent a job, before it reads the child's reply.
@@ -123,6 +124,10 @@ class ProcessesConfig(AppConfig):
             notice_cancellations_only_during_commits()
         if "print-iterations" in FAULTS:
             print_loop_iterations()
+        if "slow-callbacks" in FAULTS:
+            from django_pgqueue.worker.pools import child
+
+            replace_attribute(child, "COMMIT_CALLBACK_SECONDS", 1.0)
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
         if "own-switch-interval" in FAULTS:

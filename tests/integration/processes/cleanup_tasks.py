@@ -103,6 +103,17 @@ def clean_up_forever(context: JobContext) -> None:
         note("outlived its outcome")
 
 
+@task(takes_context=True)
+def clean_up_at_gate(context: JobContext) -> None:
+    try:
+        note("started", job=context.job_id)
+        wait_for_gate("never")
+    finally:
+        note("cleaning", job=context.job_id)
+        wait_for_gate("clean")
+        note("ended", job=context.job_id)
+
+
 def run_long_query(context: JobContext, block: str) -> None:
     enter = {"": nullcontext, "atomic": transaction.atomic}.get(block) or getattr(context, block)
     with enter():

@@ -51,6 +51,13 @@ def wait_in_block_on_own_thread(context: JobContext) -> None:
 
 
 @task(takes_context=True)
+def commit_and_wait(context: JobContext) -> None:
+    with context.fence():
+        write(context)
+    wait_for_gate("never")
+
+
+@task(takes_context=True)
 def commit_outer_transaction(context: JobContext) -> None:
     with transaction.atomic(), context.fence():
         write(context)

@@ -67,16 +67,16 @@ def test_hang_among_prefetched_jobs_loses_only_the_signals_of_its_own_job(harnes
 
 
 def test_suspended_worker_loses_no_signal(harness: ProcessHarness) -> None:
-    worker = start_worker(harness, f"hang-once,finished-promptly,{REPLACE},{KILL}")
+    worker = start_worker(harness, f"hang-once,finished-promptly,{REPLACE}")
     job = harness.enqueue("noop")
     child = harness.wait_note("blocks", job)["pid"]
     worker.freeze()
     os.kill(child, signal.SIGSTOP)
-    pause(2.5)  # Longer than both limits together.
     harness.open("receivers")
-    os.kill(child, signal.SIGCONT)
+    pause(1.5)  # Longer than a receiver may take.
     worker.thaw()
-    later = harness.enqueue("noop")
-    harness.wait_note("finished", count=2)
-    assert get_finished_jobs(harness) == [job, later]
+    worker.wait_for_output("Replacing its child process.")
+    os.kill(child, signal.SIGCONT)
+    assert harness.wait_note("finished", job)["pid"] == child
+    harness.wait(lambda: not is_alive(child), "the child has exited")
     assert "Dropping" not in worker.output

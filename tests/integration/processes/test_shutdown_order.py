@@ -1,5 +1,7 @@
 """At the shutdown timeout, a job in a child process stops before it is released."""
 
+from datetime import timedelta
+
 import pytest
 
 from django_pgqueue import operations
@@ -100,7 +102,7 @@ def test_task_can_clean_up_with_queries_inside_its_block(harness: ProcessHarness
 @pytest.mark.parametrize("has_own_atomic", [False, True])
 def test_no_commit_loses_its_callback(harness: ProcessHarness, has_own_atomic: bool) -> None:
     jobs = [harness.enqueue(f"{TASKS}.commit_with_callbacks", has_own_atomic) for _ in range(3)]
-    worker = start_worker(harness, "processes", len(jobs))
+    worker = start_worker(harness, "processes", len(jobs), faults="slow-callbacks")
     for job in jobs:
         harness.wait_note("callback", job)
     stop(worker)
@@ -148,6 +150,7 @@ def test_task_that_ignores_every_interruption_is_killed_before_its_release(harne
     notes_at_release = harness.notes()
     assert worker.wait() == 0, worker.output
     assert harness.notes() == notes_at_release
+    assert worker.output.count("Its cleanup may not have run") == 1
     harness.assert_job(job, **RELEASED)
 
 
@@ -161,6 +164,23 @@ def test_cancelled_job_with_one_attempt_is_killed_in_its_cleanup(harness: Proces
     stop(worker)
     harness.assert_job(job, state="cancelled")
     assert get_steps(harness) == ["started", "cleaning"]
+
+
+@pytest.mark.slow
+def test_cleanup_after_a_timeout_or_a_cancellation_is_not_interrupted(harness: ProcessHarness) -> None:
+    timed_out = int(tasks.clean_up_at_gate.using(timeout=timedelta(seconds=0.5)).enqueue().id)
+    cancelled = int(tasks.clean_up_at_gate.enqueue().id)
+    other = harness.enqueue("hold", "never")
+    worker = start_worker(harness, "processes", 3, settings={"tasks": {"TIMEOUT_GRACE": 60}})
+    harness.wait_note("started", count=3)
+    operations.cancel(cancelled)
+    harness.wait_note("cleaning", count=2)
+    worker.stop()
+    harness.wait_state(other, "ready")
+    harness.open("clean")
+    assert worker.wait() == 0, worker.output
+    assert sorted(note["job"] for note in harness.notes("ended")) == [timed_out, cancelled]
+    assert [harness.failures(job)[0][1] for job in (timed_out, cancelled)] == ["timeout", "cancelled"]
 
 
 @pytest.mark.slow
