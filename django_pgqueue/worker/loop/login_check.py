@@ -20,7 +20,7 @@ EXIT_AFTER_SECONDS = 10.0
 class LoginCheck:
     """Verifies a job's refused login on a temporary connection. The loop keeps its own, to save outcomes.
 
-    The state belongs to the loop, which waits while a temporary thread tries the login and records the result.
+    The state belongs to the loop, except that a temporary thread tries the login and records the result.
     """
 
     using: str

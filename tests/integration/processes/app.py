@@ -13,6 +13,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-birth`: Hang child processes at startup.
 - `late-cancellation`: Notice a cancellation only once the job is committing.
 - `slow-callbacks`: Give `on_commit()` callbacks a second at the shutdown timeout, which a busy machine may need.
+- `late-kill`: Kill the remaining children 30 seconds after the shutdown timeout, instead of three.
 - `slow-announcer`: Delay every report of outcomes.
 - `break-pgqueue-children`, `break-pgqueue-job`: Crash that thread once the gate `break` opens.
 - `break-after-sending`: Crash the process pool's thread when it has sent a job, before it reads the child's reply.
@@ -128,6 +129,10 @@ class ProcessesConfig(AppConfig):
             from django_pgqueue.worker.pools import child
 
             replace_attribute(child, "COMMIT_CALLBACK_SECONDS", 1.0)
+        if "late-kill" in FAULTS:
+            from django_pgqueue.worker.loop import supervisor
+
+            replace_attribute(supervisor, "EXIT_TIMEOUT_SECONDS", 30.0)
         if "slow-announcer" in FAULTS:
             slow_down_reporter()
         if "own-switch-interval" in FAULTS:

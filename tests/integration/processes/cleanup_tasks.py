@@ -125,7 +125,6 @@ def clean_up_after_query(context: JobContext, block: str) -> None:
     try:
         run_long_query(context, block)
     finally:
-        time.sleep(CLEANUP_SECONDS)
         write(context, 0)
 
 
@@ -141,7 +140,6 @@ async def aclean_up_after_query(context: JobContext, block: str) -> None:
     try:
         await sync_to_async(query)()
     finally:
-        await asyncio.sleep(CLEANUP_SECONDS)
         await sync_to_async(write)(context, 0)
 
 

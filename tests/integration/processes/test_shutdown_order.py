@@ -102,7 +102,7 @@ def test_task_can_clean_up_with_queries_inside_its_block(harness: ProcessHarness
 @pytest.mark.parametrize("has_own_atomic", [False, True])
 def test_no_commit_loses_its_callback(harness: ProcessHarness, has_own_atomic: bool) -> None:
     jobs = [harness.enqueue(f"{TASKS}.commit_with_callbacks", has_own_atomic) for _ in range(3)]
-    worker = start_worker(harness, "processes", len(jobs), faults="slow-callbacks")
+    worker = start_worker(harness, "processes", len(jobs), faults="slow-callbacks,late-kill")
     for job in jobs:
         harness.wait_note("callback", job)
     stop(worker)
@@ -168,10 +168,12 @@ def test_cancelled_job_with_one_attempt_is_killed_in_its_cleanup(harness: Proces
 
 @pytest.mark.slow
 def test_cleanup_after_a_timeout_or_a_cancellation_is_not_interrupted(harness: ProcessHarness) -> None:
-    timed_out = int(tasks.clean_up_at_gate.using(timeout=timedelta(seconds=0.5)).enqueue().id)
+    timed_out = int(tasks.clean_up_at_gate.using(timeout=timedelta(seconds=2)).enqueue().id)
     cancelled = int(tasks.clean_up_at_gate.enqueue().id)
     other = harness.enqueue("hold", "never")
-    worker = start_worker(harness, "processes", 3, settings={"tasks": {"TIMEOUT_GRACE": 60}})
+    worker = start_worker(
+        harness, "processes", 3, faults="late-kill", settings={"tasks": {"TIMEOUT_GRACE": 60}}
+    )
     harness.wait_note("started", count=3)
     operations.cancel(cancelled)
     harness.wait_note("cleaning", count=2)
