@@ -41,7 +41,7 @@ def test_slow_receiver_finishes_in_the_replaced_child(
     worker = start_worker(harness, faults, *flags)
     job = harness.enqueue("noop")
     child = harness.wait_note("blocks", job)["pid"]
-    worker.wait_for_output("has not returned. Replacing its child process.")
+    worker.wait_for_output("has not returned. Replacing its child.")
     harness.assert_remains_true(lambda: is_alive(child), 1.5, "the receiver keeps running")
     harness.open("receivers")
     harness.wait(lambda: not is_alive(child), "the child has exited")
@@ -57,7 +57,7 @@ def test_hang_among_prefetched_jobs_loses_only_the_signals_of_its_own_job(harnes
         harness.enqueue_many("noop", 20)
     worker = start_worker(harness, f"hang-once,finished-promptly,{REPLACE},{KILL}")
     hung = harness.wait_note("blocks")["job"]
-    worker.wait_for_output("Dropping the job's remaining signals.")
+    worker.wait_for_output("Dropping its signals.")
     harness.wait_all_done(321)
     worker.stop()
     assert worker.wait() == 0, worker.output
@@ -75,7 +75,7 @@ def test_suspended_worker_loses_no_signal(harness: ProcessHarness) -> None:
     harness.open("receivers")
     pause(1.5)  # Longer than a receiver may take.
     worker.thaw()
-    worker.wait_for_output("Replacing its child process.")
+    worker.wait_for_output("Replacing its child.")
     os.kill(child, signal.SIGCONT)
     assert harness.wait_note("finished", job)["pid"] == child
     harness.wait(lambda: not is_alive(child), "the child has exited")
