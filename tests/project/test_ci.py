@@ -26,13 +26,13 @@ def test_every_stage_before_a_merge_has_a_job() -> None:
     assert get_matrix("ci") == {"stage": stages.split(", ")}
 
 
-def test_folders_that_a_stage_leaves_out_run_in_the_next() -> None:
+def test_folders_that_a_stage_leaves_out_run_in_a_later_one() -> None:
     tox = (ROOT / "tox.ini").read_text()
     left_out: set[str] = set()
-    for stage in ("slow", "integration", "plans"):
+    for stage in ("slow", "contrib", "integration", "plans"):
         (command,) = re.findall(rf'^ +{stage}: .* -m "slow or not slow"(.*)', tox, re.MULTILINE)
-        assert set(re.findall(r"[ :](tests/[\w/]+)", command)) == left_out
-        left_out = set(re.findall(r"--ignore=(\S+)", command))
+        left_out -= set(re.findall(r"[ :](tests/[\w/]+)", command))
+        left_out |= set(re.findall(r"--ignore=(\S+)", command))
     assert not left_out
 
 
