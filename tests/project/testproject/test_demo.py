@@ -12,16 +12,17 @@ import pytest
 
 from testproject import MANAGE
 from testproject.demo.orders import reset_demo_user
+from testproject.demo.run import TIME_LIMIT
 
 pytestmark = pytest.mark.nightly
 
 
+@pytest.mark.timeout(TIME_LIMIT.total_seconds() + 120)
 def test_demo_passes(scratch, tmp_path):
+    """The demo's own time limits allow for a busy machine, and name the step that is stuck."""
     command = [sys.executable, MANAGE, "demo", "--orders", "4"]
     env = {**os.environ, "PGQUEUE_DATABASE_URL": scratch, "SHOP_FILES": str(tmp_path)}
-    result = subprocess.run(
-        command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60
-    )
+    result = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "PASS  every customer received exactly one email" in result.stdout
     assert "Receipts without fencing: 2 · with fencing: 1\n" in result.stdout
