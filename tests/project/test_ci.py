@@ -31,7 +31,10 @@ def test_folders_that_a_stage_leaves_out_run_in_a_later_one() -> None:
     left_out: set[str] = set()
     for stage in ("slow", "contrib", "integration", "plans"):
         (command,) = re.findall(rf'^ +{stage}: .* -m "slow or not slow"(.*)', tox, re.MULTILINE)
-        left_out -= set(re.findall(r"[ :](tests/[\w/]+)", command))
+        paths = set(re.findall(r"[ :](tests/[\w/]+)", command))
+        # The first stage must name no folder, so that it collects everything that it doesn't ignore.
+        assert paths <= left_out
+        left_out -= paths
         left_out |= set(re.findall(r"--ignore=(\S+)", command))
     assert not left_out
 
