@@ -227,6 +227,9 @@ def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
             with interruptible_query(statement), super().copy(statement, *args, **kwargs) as copy:
                 yield copy
 
+    if issubclass(cursor_class, psycopg.ServerCursor):  # A named cursor runs queries to fetch its rows.
+        for name in {"fetchone", "fetchmany", "fetchall", "scroll", "__next__"} & set(dir(cursor_class)):
+            setattr(WatchingCursor, name, interruptible_query()(getattr(cursor_class, name)))
     return WatchingCursor
 
 
