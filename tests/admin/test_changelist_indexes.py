@@ -71,7 +71,8 @@ def test_listing_waiting_jobs_does_not_scan_finished_jobs(
     monkeypatch.setattr(counts, "MAX_COUNT", 100)
     with connection.cursor() as cursor:  # Dead rows from earlier tests would add to the cost.
         cursor.execute(
-            "TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure CASCADE"
+            "TRUNCATE django_pgqueue_job, django_pgqueue_rejection, django_pgqueue_failure,"
+            " django_pgqueue_event CASCADE"
         )
     insert_jobs(3_000, "ready")
     with connection.cursor() as cursor:
@@ -83,7 +84,8 @@ def test_listing_waiting_jobs_does_not_scan_finished_jobs(
         )
     insert_jobs(20_000, "done")
     with connection.cursor() as cursor:
-        cursor.execute("ANALYZE django_pgqueue_job")
+        # Without statistics, PostgreSQL searches the index of the empty event table once for each listed job.
+        cursor.execute("ANALYZE django_pgqueue_job, django_pgqueue_event")
     queues = ["", "&queue=queue-1", "&queue=nowhere"]
     cost = {
         query: max(
