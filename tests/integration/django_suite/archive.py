@@ -23,7 +23,8 @@ def fetch_tests(cache: Path) -> Path:
             tests = f"{archive.name.removesuffix('.tar.gz')}/tests/"
             with tarfile.open(archive) as tar:
                 wanted = [member for member in tar if member.name.startswith(f"{tests}tasks/")]
-                tar.extractall(folder, wanted, filter="data")
+                tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none.
+                tar.extractall(folder, wanted)
             _move_to_cache(Path(folder, tests), cached_path)
     return cached_path
 
