@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from contextlib import suppress
 
 import pytest
@@ -141,6 +142,22 @@ def test_stop_reason_replaces_one_of_lower_precedence_except_a_hard_timeout(
     assert job.stop_reason is expected
     assert (job.stop_requested_at == -1.0) is (expected is first)
     assert not job.start(AttemptOptions())
+
+
+def test_ended_attempt_ignores_a_request_to_stop_and_cannot_commit() -> None:
+    job = make_claimed_job(make_lease())
+    job.end(None)
+    job.request_stop(StopReason.TIMEOUT)
+    assert job.stop_reason is None
+    assert not job.begin_commit()
+
+
+def test_wait_for_the_reply_to_a_commit_is_counted_from_its_start() -> None:
+    job = make_claimed_job(make_lease())
+    job.start(AttemptOptions())
+    before = time.monotonic()
+    assert job.begin_commit()
+    assert job.commit_started_at >= before
 
 
 def test_only_first_end_decides_outcome(context: JobContext, phases: list[Phase]) -> None:
