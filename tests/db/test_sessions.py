@@ -295,6 +295,16 @@ def test_job_connections_can_be_closed_from_another_thread() -> None:
     tracker.shut_down_sockets()  # Closed connections are ignored.
 
 
+def test_abandoned_connection_is_closed_if_engine_has_its_own_kind_of_pool() -> None:
+    tracker = ConnectionTracker()
+    connection.ensure_connection()
+    raw = connection.connection
+    tracker.add(connections["default"])
+    with mock.patch.object(type(connections["default"]), "pool", object()):
+        tracker.close_abandoned_connections()
+    assert raw.closed
+
+
 def test_closing_job_connections_leaves_other_connections_open() -> None:
     tracker = ConnectionTracker()
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):

@@ -2,10 +2,14 @@
 
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from unittest import mock
 from uuid import UUID
 
 import pytest
+from django.db import connections
 from psycopg.types.json import Jsonb
+
+from django_pgqueue.contrib.celery import publishing
 
 from .harness import ClientError, Site
 
@@ -69,6 +73,13 @@ def test_forked_process_does_not_use_its_parents_connection_pool(site: Site, key
     client = site.start_client("DATABASES['default']['OPTIONS']['pool'] = {'min_size': 2}")
     assert client.run(SEND_AFTER_FORK, key=key, in_transaction=False) == (0, True)
     assert site.wait_for_result(key) == ("SUCCESS", 3)
+
+
+def test_forked_process_has_its_own_connection_if_engine_has_its_own_kind_of_pool() -> None:
+    inherited = connections["default"]
+    with mock.patch.object(inherited, "connection"), mock.patch.object(type(inherited), "pool", object()):
+        publishing._replace_inherited_connections()
+    assert connections["default"].connection is None
 
 
 # Serializers.
