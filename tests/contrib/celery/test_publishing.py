@@ -75,11 +75,11 @@ def test_forked_process_does_not_use_its_parents_connection_pool(site: Site, key
     assert site.wait_for_result(key) == ("SUCCESS", 3)
 
 
-def test_forked_process_has_its_own_connection_if_engine_has_its_own_kind_of_pool() -> None:
+def test_forked_process_forgets_its_parents_connection_if_engine_has_its_own_kind_of_pool() -> None:
     inherited = connections["default"]
     with mock.patch.object(inherited, "connection"), mock.patch.object(type(inherited), "pool", object()):
         publishing._replace_inherited_connections()
-    assert connections["default"].connection is None
+    assert connections["default"] is not inherited
 
 
 # Serializers.

@@ -107,19 +107,19 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     last_done = GROUPED + GROUP // 2
-    # Before version 17, PostgreSQL descends an index, which has three levels here, for each ID in a batch.
-    descent = 0 if connection.pg_version >= 170000 else 3
+    # Before version 17, PostgreSQL descends an index once for each ID in a batch.
+    extra_per_job = 0 if connection.pg_version >= 170000 else 6
     for prepared in (False, True):
         budgets: dict[str, tuple[Callable[[], Any], int]] = {
             "release after one of a chain": (lambda: unblock_dependents([FIRST + 2], using="default"), 30),
             "release after one of a group": (lambda: unblock_dependents([last_done], using="default"), 30),
             "release after 50 of a group": (
                 lambda: unblock_dependents(range(last_done - 49, last_done + 1), using="default"),
-                60 + 50 * descent,
+                60 + 50 * extra_per_job,
             ),
             "release of 500 that need one job": (
                 lambda: unblock_dependents([SHARED_PREREQUISITE], using="default"),
-                500 * (30 + 3 * descent),
+                500 * (30 + extra_per_job),
             ),
             "cancelling for a job without dependents": (
                 lambda: cancel_dependents([SHARED_PREREQUISITE + 1], using="default"),
