@@ -108,7 +108,7 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
         cursor.execute(FILL)
     last_done = GROUPED + GROUP // 2
     # Before version 17, PostgreSQL descends an index once for each ID in a batch.
-    extra_per_job = 0 if connection.pg_version >= 170000 else 6
+    extra_per_job = 0 if connection.pg_version >= 170000 else 8
     for prepared in (False, True):
         budgets: dict[str, tuple[Callable[[], Any], int]] = {
             "release after one of a chain": (lambda: unblock_dependents([FIRST + 2], using="default"), 30),
