@@ -105,6 +105,11 @@ def iterate_slowly() -> None:
         list(Order.objects.annotate(slept=RawSQL("pg_sleep(20)::text", [])).iterator())
 
 
+def fetch_slowly() -> None:
+    with transaction.atomic(), connection.connection.cursor("rows") as cursor:
+        cursor.execute(SLEEP).fetchall()
+
+
 def copy_slowly() -> None:
     with connection.cursor() as cursor, cursor.copy(f"COPY ({SLEEP}) TO STDOUT") as copy:
         list(copy)
@@ -131,6 +136,7 @@ RUNNING_QUERIES = {
     "cursor": lambda: execute(SLEEP),
     "callproc": lambda: connection.cursor().callproc("pg_sleep", [20]),
     "iterator": iterate_slowly,
+    "named cursor": fetch_slowly,
     "copy": copy_slowly,
     "atomic": sleep_in_nested_blocks,
     "except": sleep_while_handling_an_error,
