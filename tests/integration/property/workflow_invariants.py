@@ -6,19 +6,21 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from django.db.models.functions import Now
+from django.utils import timezone
 from hypothesis import strategies as st
 
 from django_pgqueue import Limit, chain, group, task
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.tasks.workflows import Step, Workflow
 
-HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
+START_DAYS, DELAY_DAYS, EXPIRY_DAYS = 4, 2, 3
 UNSUCCESSFUL = ("failed", "cancelled")
 UNFINISHED = ("scheduled", "blocked", "ready", "running")
 
 
 @task(max_attempts=2)
-def plain() -> None:
+def plain(kind: str = "plain") -> None:
     """Do nothing."""
 
 
@@ -26,8 +28,9 @@ TASKS = {
     "plain": plain,
     "once": plain.using(max_attempts=1),
     "limited": plain.using(limit=Limit("flows", concurrency=1), max_attempts=1),
-    "later": plain.using(run_after=HOUR),
-    "expires": plain.using(expires=HOUR),
+    "later": plain.using(run_after=DELAY_DAYS * DAY),
+    "timed": plain.using(run_after=timezone.now() + START_DAYS * DAY),
+    "expires": plain.using(expires=EXPIRY_DAYS * DAY),
 }
 
 
@@ -50,6 +53,8 @@ class JobSnapshot(NamedTuple):
     waits: bool
     cancel_requested: bool
     is_late: bool
+    generation: int
+    attempts: int
 
 
 class Dependency(NamedTuple):
@@ -66,12 +71,18 @@ DependencyMap = dict[int, list[Dependency]]
 def snapshot_jobs() -> Jobs:
     """Return every job as it is now."""
     late = {*Job.objects.filter(expires_at__lte=Now(), attempts=0).values_list("pk", flat=True)}
-    rows = Job.objects.values_list("pk", "state", "awaits_prerequisites", "cancel_requested_at")
     return {
-        pk: JobSnapshot(
-            state, bool(waiting) and state in ("scheduled", "blocked"), cancelled is not None, pk in late
+        job.pk: JobSnapshot(
+            job.state,
+            waits=bool(job.awaits_prerequisites) and job.state in ("scheduled", "blocked"),
+            cancel_requested=job.cancel_requested_at is not None,
+            is_late=job.pk in late,
+            generation=job.generation,
+            attempts=job.attempts,
         )
-        for pk, state, waiting, cancelled in rows
+        for job in Job.objects.values_list(
+            "pk", "state", "awaits_prerequisites", "cancel_requested_at", "generation", "attempts", named=True
+        )
     }
 
 
