@@ -68,8 +68,9 @@ class Calendar:
                 step.start_day += step.delay_days
             if job_id in retried:
                 step.has_waited, step.is_restored = False, job_id not in selected
+                assert step.is_restored or not job.is_late, "a selected job has kept its expiry"
                 step.expiry_day = step.expiry_day if step.is_restored else None
-            elif need_ids & retried and job.state == "scheduled" and job.attempts == 0:
+            elif need_ids & retried and job.state == "scheduled" and job.attempts == 0:  # Not a backoff.
                 step.has_waited = False
             if not step.has_waited or job_id not in was_unfinished:
                 step.finish_days |= dict.fromkeys(need_ids & finished, self.today)
