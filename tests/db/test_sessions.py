@@ -279,19 +279,23 @@ def test_database_session_waiting_for_replication_is_not_terminated() -> None:
 
 
 def test_job_connections_can_be_closed_from_another_thread() -> None:
+    job_connection = connections.create_connection("default")  # A job's connection keeps its execute wrapper.
     tracker = ConnectionTracker()
     token = CURRENT_TRACKER.set(tracker)
     try:
         with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
-            connection.ensure_connection()
+            job_connection.ensure_connection()
     finally:
         CURRENT_TRACKER.reset(token)
+    pid = job_connection.connection.info.backend_pid
     timer = threading.Timer(0.3, tracker.shut_down_sockets)
     timer.start()
-    with pytest.raises(OperationalError), connection.cursor() as cursor:
+    with pytest.raises(OperationalError), job_connection.cursor() as cursor:
         cursor.execute("SELECT pg_sleep(20)")
     timer.join()
-    connection.close()
+    job_connection.close()
+    with connection.cursor() as cursor:  # The query would otherwise continue during later tests.
+        cursor.execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
     tracker.shut_down_sockets()  # Closed connections are ignored.
 
 
