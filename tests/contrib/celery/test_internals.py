@@ -1,6 +1,11 @@
 """Uses of Celery's undocumented parts that would raise no error if Celery changed them."""
 
+from types import SimpleNamespace
+
 import pytest
+from celery.app.task import Context
+
+from django_pgqueue.contrib.celery.internals import leads_to_chord
 
 from .harness import Site
 
@@ -49,3 +54,19 @@ def test_disabled_fixup_connects_no_receivers(site: Site) -> None:
             DjangoFixup(app).on_worker_init(sender=object())
         connect.called
     """)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        None,
+        "chord",
+        {"subtask_type": "chain"},
+        {"subtask_type": "chain", "kwargs": None},
+        {"subtask_type": "group", "kwargs": {"tasks": [None, "add"]}},
+    ],
+)
+def test_search_for_a_chord_ignores_a_malformed_step(step: object) -> None:
+    chord = {"subtask_type": "chord"}
+    for steps, expected in (([step], False), ([chord, step], True), ([step, chord], True)):
+        assert leads_to_chord(SimpleNamespace(request=Context(chain=steps))) is expected

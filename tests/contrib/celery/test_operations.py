@@ -1,8 +1,12 @@
 """Operators see Celery's jobs by name and with readable arguments, and can cancel and retry them."""
 
+from collections.abc import Callable
+from pathlib import Path
+
 import pytest
 
 from .admin_client import CLIENT_SETUP, JOBS, get_page
+from .crashes import start_worker, wait_until_idle
 from .harness import Site
 
 pytestmark = pytest.mark.slow
@@ -160,7 +164,53 @@ def test_operator_cannot_retry_a_member_of_a_chord(site: Site, key: str, member:
 
     accepted, message = site.run("r = operations.retry(id); bool(r), r.message", id=job.id)
 
-    assert not accepted and "chord" in message
+    assert not accepted and "chord" in message and "Send the workflow again" in message
+
+
+@pytest.mark.compat  # Celery 5.4 and 5.5 remove the next step from the request when they send it.
+@pytest.mark.parametrize(("backend", "pool"), [("file://{}", "threads"), ("django-db", "processes")])
+def test_operator_cannot_repeat_a_done_step_whose_chain_leads_to_a_chord(
+    new_site: Callable[..., Site], tmp_path: Path, backend: str, pool: str
+) -> None:
+    site = new_site(f"CELERY_RESULT_BACKEND = {backend.format(tmp_path)!r}")
+    start_worker(site, pool=pool, wait=False)
+    site.run(
+        """
+        step = lambda: add.si(1, 2)
+        join = lambda: chord([step(), step()], total.s())
+        chain(step().set(task_id="direct"), join()).delay()
+        chain(step().set(task_id="distant"), step(), join()).delay()
+        chain(step().set(task_id="implicit"), group(step(), step()), step()).delay()
+        chain(step().set(task_id="nested"), group(step(), chain(step(), join()))).delay()
+        chain(step().set(task_id="plain"), group(step(), step())).delay()
+        chain(fail.si().set(task_id="failed"), join()).delay()
+        chain(join(), step().set(task_id="after")).delay().id
+        """
+    )
+    wait_until_idle(site)
+
+    refusals = {}
+    for name in ("direct", "distant", "implicit", "nested", "plain", "failed", "after"):
+        source = "r = operations.retry(id, include_done=True); bool(r), r.message"
+        accepted, message = site.run(source, id=site.jobs(name)[0].id)
+        if not accepted:
+            refusals[name] = message
+
+    assert refusals.keys() == {"direct", "distant", "implicit", "nested"}
+    assert all("Send the workflow again" in message for message in refusals.values())
+
+
+def test_operator_can_retry_a_cancelled_step_before_a_chord(site: Site, key: str) -> None:
+    first_step = "add.s(1, 2).set(task_id=key, countdown=600)"
+    body_id = site.run(f"chain({first_step}, chord([add.s(10), add.s(20)], total.s())).delay().id", key=key)
+    (job,) = site.jobs(key)
+    site.run("operations.cancel(id).changed", id=job.id)
+    assert site.wait_for_result(key)[0] == "REVOKED"
+
+    assert site.run("operations.retry(id).changed and operations.run_now(id).changed", id=job.id)
+
+    site.wait_for_jobs(body_id)
+    assert site.wait_for_result(body_id) == ("SUCCESS", 36)
 
 
 def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(site: Site, key: str) -> None:
