@@ -300,6 +300,12 @@ def test_fenced_writes_roll_back_unless_the_task_returns(
 
 
 @both_fences
+def test_task_that_retries_and_then_returns_keeps_its_fenced_writes(site: Site, key: str, task: str) -> None:
+    celery_id = site.run(f"{task}.delay(key, 'retry and return').id", key=key)
+    assert len(site.wait_for_jobs(celery_id)) == site.count_rows(key) == 2
+
+
+@both_fences
 def test_fenced_write_to_another_database_is_refused(site: Site, key: str, task: str) -> None:
     state, error = site.call(f"{task}.delay(key, using='other')", key=key)
 
