@@ -197,7 +197,7 @@ def test_operator_cannot_repeat_a_done_step_whose_chain_leads_to_a_chord(
             refusals[name] = message
 
     assert refusals.keys() == {"direct", "distant", "implicit", "nested"}
-    assert all("Send the workflow again" in message for message in refusals.values())
+    assert all("send the workflow again" in message for message in refusals.values())
 
 
 def test_operator_can_retry_a_cancelled_step_before_a_chord(site: Site, key: str) -> None:
