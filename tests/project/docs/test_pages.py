@@ -42,7 +42,8 @@ def test_site_builds_without_warnings_or_garbled_signatures(tmp_path: Path) -> N
 @pytest.mark.slow
 def test_generated_sections_are_current() -> None:
     generator = runpy.run_path(str(ROOT / "docs/generate.py"))
-    assert (ROOT / "docs/demand.sql").read_text() == generator["render_demand_query"]()
+    query = generator["render_demand_query"]()
+    assert (ROOT / "docs/demand.sql").read_text() == query, "Run python docs/generate.py."
     for path in REFERENCE.glob("*.md"):
         assert path.read_text() == generator["render_page"](path), "Run python docs/generate.py."
 
