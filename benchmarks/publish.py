@@ -176,16 +176,16 @@ def render_overhead(results: Results) -> str:
     return render_table(("ORM job", "Worker", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
-def render_readme_defaults(results: Results) -> str:
-    rate = round(results.median("orm/pgqueue/defaults"), -2)
-    ratios = {
-        name: median(results.ratios("orm/pgqueue/defaults", f"orm/{name}/defaults")) for name in LIBRARIES
-    }
+def render_readme_tuned(results: Results) -> str:
+    short, longer = (
+        {name: format_number(results.median(f"{job}/{name}/tuned")) for name in LIBRARIES}
+        for job in ("orm", "five-queries")
+    )
     cores = results.facts["CPU"].rpartition(", ")[2]
     return (
-        f"With default settings on {cores}, one worker ran about {rate:,.0f} short jobs per second, "
-        f"{ratios['pgqueuer']:.1f} times as many as PgQueuer and {ratios['celery']:.1f} times as many as Celery "
-        "with Redis."
+        f"With every queue tuned on {cores}, django_pgqueue ran {short['pgqueue']} short jobs per second, against "
+        f"{short['celery']} for Celery with Redis and {short['pgqueuer']} for PgQueuer. "
+        f"With five queries per job, it ran {longer['pgqueue']}, against {longer['celery']} and {longer['pgqueuer']}."
     )
 
 
@@ -197,7 +197,7 @@ def render_readme_costs(results: Results) -> str:
         if name.startswith("acks_late=False")
     ]
     return (
-        f"An idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
+        f"With defaults, an idle worker starts a job in {pick_up['pgqueue']:.1f} ms, against "
         f"{pick_up['celery']:.1f} ms for Celery with Redis and {pick_up['pgqueuer']:.1f} ms for PgQueuer. "
         f"Very short Celery tasks without `acks_late` run on this queue at {min(shares):.0%} to {max(shares):.0%} of "
         "their speed on Redis (with two children and persistent connections)."
@@ -250,7 +250,7 @@ SECTIONS = {
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
-    "readme-defaults": render_readme_defaults,
+    "readme-tuned": render_readme_tuned,
     "readme-costs": render_readme_costs,
     "memory": render_memory,
     "idle": render_idle,
