@@ -181,7 +181,8 @@ def test_new_child_continues_the_current_log_file(run: Run, project: Project) ->
     """Celery's children do so only if the main process writes to the same file, and so has rotated it too."""
     project.append("size.log", "x" * 90 + "\n")
     project.append("time.log", "long ago\n")
-    os.utime(project.folder / "time.log", (0, time.time() - 2 * 3600))
+    # One hourly rotation is overdue. If the age were a whole number of hours, the next would fall during the test.
+    os.utime(project.folder / "time.log", (0, time.time() - 1.5 * 3600))
     project.append(
         "mysite/settings.py",
         """
