@@ -86,5 +86,6 @@ def test_dump_with_natural_keys_loads_into_migrated_database(tmp_path: Path, for
 
     assert not Schedule.objects.get().enabled
     assert [run.job_id for run in operations.schedule_runs(name)] == [runs[0].job_id]
-    job, stats = Job.objects.get(), JobStats.objects.get()
-    assert (job.state, len(job.worker_ids), stats.done, sum(stats.run_histogram)) == ("done", 1, 1, 1)
+    job = Job.objects.get()
+    stats = JobStats.objects.get(done=1)  # The claim may have been counted in the previous minute's row.
+    assert (job.state, len(job.worker_ids), sum(stats.run_histogram)) == ("done", 1, 1)
