@@ -17,6 +17,8 @@ from django.db import connection, connections
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
+from tests.support.release import RELEASED_MIGRATIONS, hash_migrations
+
 pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -46,6 +48,12 @@ TABLES = {
 def migration_names() -> list[str]:
     folder = ROOT / "django_pgqueue" / "migrations"
     return sorted(path.stem for path in folder.glob("[0-9]*.py"))
+
+
+def test_released_migrations_are_unchanged() -> None:
+    current = hash_migrations(ROOT)
+    changed = [name for name, digest in RELEASED_MIGRATIONS.items() if current.get(name) != digest]
+    assert changed == [], "Databases have already applied these. Restore them, and add a new migration."
 
 
 @pytest.mark.slow  # No warning may fail the default tier.

@@ -26,6 +26,12 @@ def test_every_stage_before_a_merge_has_a_job() -> None:
     assert get_matrix("ci") == {"stage": stages.split(", ")}
 
 
+def test_jobs_check_out_the_history_that_the_upgrade_stage_needs() -> None:
+    checkout, *steps = yaml.safe_load(WORKFLOW.read_text())["jobs"]["ci"]["steps"]
+    assert checkout["with"]["fetch-depth"] == 0
+    assert any("safe.directory" in step.get("run", "") for step in steps)
+
+
 def test_folders_that_a_stage_leaves_out_run_in_a_later_one() -> None:
     tox = (ROOT / "tox.ini").read_text()
     left_out: set[str] = set()

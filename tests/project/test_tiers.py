@@ -35,3 +35,10 @@ def test_only_the_default_tier_says_that_it_omits_fast_tests() -> None:
 def test_marker_selects_the_same_tests_with_and_without_a_path() -> None:
     path = "tests/test_stored_text.py"
     assert collect("-o", f"testpaths={path}", "-m", "not slow") == collect(path, "-m", "not slow") != set()
+
+
+@pytest.mark.slow
+def test_upgrade_tests_run_only_by_name_because_they_need_the_history() -> None:
+    path = "tests/upgrade"
+    assert collect(path) == collect(path, "-m", "slow or not slow") == set()
+    assert collect(path, "-m", "upgrade") == collect(path, "-m", "") != set()

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import count
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import psycopg
 from django.db import connection
@@ -16,6 +17,18 @@ def build_database_url(name: str) -> str:
     """Return the URL of another database on the server of PGQUEUE_DATABASE_URL."""
     url = urlsplit(os.environ["PGQUEUE_DATABASE_URL"])
     return url._replace(path=f"{url.path.rpartition('/')[0]}/{name}").geturl()
+
+
+@contextmanager
+def create_scratch_database() -> Iterator[str]:
+    """Yield the URL of an empty database, and drop the database afterwards."""
+    name = f"scratch_{uuid4().hex[:12]}"
+    with psycopg.connect(build_database_url("postgres"), autocommit=True) as session:
+        session.execute(f"CREATE DATABASE {name}")
+        try:
+            yield build_database_url(name)
+        finally:
+            session.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
 @contextmanager

@@ -1,0 +1,35 @@
+"""Tests that the other upgrade tests really get the released code."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from testproject.lab.processes import Children
+from tests.support.release import RELEASED_MIGRATIONS, ReleaseUnavailable, export_release, hash_migrations
+
+from .deployment import Version
+
+pytestmark = pytest.mark.upgrade
+
+
+def test_every_migration_of_the_release_is_listed_as_released(release_root: Path) -> None:
+    assert hash_migrations(release_root) == RELEASED_MIGRATIONS
+
+
+def test_repository_without_the_commit_gets_advice(tmp_path: Path) -> None:
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    with pytest.raises(ReleaseUnavailable, match="git fetch --unshallow"):
+        export_release(tmp_path, repository=tmp_path)
+
+
+def test_missing_git_gets_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ReleaseUnavailable, match="Install Git"):
+        export_release(tmp_path)
+
+
+def test_site_refuses_to_fall_back_to_the_installed_package(tmp_path: Path) -> None:
+    version = Version("old", package_root=tmp_path, database_url="", children=Children(tmp_path))
+    with pytest.raises(AssertionError, match="Expected the package in|No module named 'django_pgqueue'"):
+        version.migrate()
