@@ -8,8 +8,8 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
         SELECT queue FROM django_pgqueue_job WHERE state = 'scheduled' AND run_after <= statement_timestamp()
         ORDER BY run_after, id LIMIT 10000
     ), running AS MATERIALIZED (
-        SELECT queue, lease_until > statement_timestamp() AS has_worker FROM django_pgqueue_job
-        WHERE state = 'running' ORDER BY id LIMIT 10000
+        SELECT queue, (lease_until > statement_timestamp() OR EXISTS (SELECT FROM django_pgqueue_worker AS owner WHERE owner.id = (worker_ids)[cardinality(worker_ids)] AND owner.seen_at + owner.lease > statement_timestamp())) AS has_worker
+        FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT 10000
     ), blocked_keys AS MATERIALIZED (
     WITH RECURSIVE keys AS (
         (SELECT j.limit_key AS key, 1 AS n FROM django_pgqueue_job AS j

@@ -83,7 +83,7 @@ def test_check_recommends_database_role_settings_behind_connection_pooler(
 ) -> None:
     override_server_settings(
         idle_in_transaction_session_timeout="0",
-        client_connection_check_interval="2000",
+        client_connection_check_interval="0",
         default_transaction_isolation="serializable",
     )
     assert run_server_checks() == []
@@ -91,9 +91,9 @@ def test_check_recommends_database_role_settings_behind_connection_pooler(
     (message,) = run_server_checks()
     assert get_warning_ids([message]) == ["W013"]
     assert message.hint.startswith("These settings affect every client of the role")
-    assert f"ALTER ROLE {ROLE} SET idle_in_transaction_session_timeout = '30s';" in message.hint
+    assert f"ALTER ROLE {ROLE} SET client_connection_check_interval = '2s';" in message.hint
     assert "SET default_transaction_isolation = 'read committed';" in message.hint
-    assert "client_connection_check_interval" not in message.hint
+    assert "idle_in_transaction_session_timeout" not in message.hint  # It would end slow, healthy tasks.
 
 
 def test_missing_privilege_warning_includes_grant_statement(worker_role: None) -> None:

@@ -293,6 +293,8 @@ def lease_time_left(job: JobRow) -> str:
     remaining = job.lease_until - job.clock
     if remaining.total_seconds() >= 0:
         return _("%(time)s left") % {"time": format_duration(remaining)}
+    if job.has_live_worker:
+        return _("held by a transaction")
     return format_html(
         '<span class="pgqueue-late">{}</span>',
         _("expired %(time)s ago") % {"time": format_duration(remaining)},

@@ -20,7 +20,7 @@ from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models import Worker
-from ..models.querysets import match_indexed_header
+from ..models.querysets import IS_ABANDONED, match_indexed_header
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.status import get_configured_queue_names
 from .page_state import get_page_state
@@ -200,7 +200,7 @@ class StateFilter(ChoiceFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs in the chosen state."""
         if self.value() == self.expired:
-            return queryset.expired()  # type: ignore[attr-defined, no-any-return]
+            return queryset.filter(IS_ABANDONED)
         if self.value() == State.BLOCKED:
             return queryset.filter(IS_BLOCKED_BY_LIMIT | IS_BLOCKED_BY_PREREQUISITES)
         if self.value() == self.unfinished:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         external_attempt: object  # A header, which can have any JSON value.
         last_worker: str | None
         has_worker: bool
+        has_live_worker: bool
         is_queue_paused: bool
         # Only in the change list, from `JobAdmin.annotate_changelist_queryset()`:
         payload_text: str | None

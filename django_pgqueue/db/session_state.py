@@ -25,6 +25,7 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from ..log import CURRENT_JOB
 from .driver import RawConnection, execute_interruptibly, execute_raw, interruptible_query
 from .sql import OWN_STATEMENT
 
@@ -127,6 +128,8 @@ class Session:
     def record_statement(self, statement: object) -> None:
         """Note a statement that is about to run."""
         self.is_used = True
+        if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
+            job.connections.statement_count += 1
         if self.change is not None or is_familiar_statement(statement):
             return
         self.needs_reset = True

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from django.db.models import (
     BigIntegerField,
+    BooleanField,
     Case,
     DateTimeField,
     F,
@@ -62,6 +63,37 @@ class FromEpochMicroseconds(Func):
 
     def __init__(self, microseconds: int) -> None:
         super().__init__(Value(microseconds, BigIntegerField()))
+
+
+class LastArrayItem(Func):
+    """A database function that returns the last item of a text array."""
+
+    template = "(%(expressions)s)[cardinality(%(expressions)s)]"
+    arity = 1
+    output_field = TextField()
+
+
+class HasLiveWorker(Func):
+    """Whether the last worker in a job's `worker_ids` is sending heartbeats. Only monitoring may rely on this.
+
+    A heartbeat cannot renew a lease while the task's own transaction locks the job's row. The job is then running
+    normally, although its `lease_until` may have passed.
+    """
+
+    template = (
+        f"EXISTS (SELECT FROM django_pgqueue_worker AS owner WHERE owner.id = {LastArrayItem.template}"
+        " AND owner.seen_at + owner.lease > statement_timestamp())"
+    )
+    arity = 1
+    output_field = BooleanField()
+
+
+# Matches the running jobs that wait to be reclaimed.
+IS_ABANDONED = Q(~HasLiveWorker("worker_ids"), state=State.RUNNING, lease_until__lt=Now())
+# The opposite as SQL, for a row of the job table that is known to be running.
+IS_HELD_SQL = (
+    f"(lease_until > statement_timestamp() OR {HasLiveWorker.template % {'expressions': 'worker_ids'}})"
+)
 
 
 # A B-tree rejects an entry of over 2,700 bytes, so only the start of a header is indexed. The "C" collation is the

@@ -13,9 +13,11 @@ from .fields import TextArrayField
 class Worker(models.Model):
     """A record of a worker process, used for monitoring and for asking the worker to shut down.
 
-    Job ownership and crash recovery never depend on this table.
+    Job ownership never depends on this table. Recovery uses it only to find a stalled worker that holds locks.
 
     Attributes:
+        lease: The worker's own lease duration, several heartbeats long.
+        longest_lease: The longest of that lease and those of the worker's current jobs.
         running: The jobs that occupy a slot.
         prefetched: The claimed jobs that wait for a slot.
         memory_mb: The memory of the worker and the children of its process pool. Shared pages count once.
@@ -31,6 +33,8 @@ class Worker(models.Model):
     concurrency = models.IntegerField(_("concurrency"))
     started_at = models.DateTimeField(_("started at"), db_default=Now())
     seen_at = models.DateTimeField(_("last seen at"), db_default=Now())
+    lease = models.DurationField(_("lease"), null=True, blank=True)
+    longest_lease = models.DurationField(_("longest lease"), null=True, blank=True)
     running = models.IntegerField(_("running"), default=0, db_default=0)
     prefetched = models.IntegerField(_("prefetched"), default=0, db_default=0)
     pool = models.TextField(_("pool"), blank=True, default="", db_default="")

@@ -24,7 +24,7 @@ from ..db.errors import suppress_timeout
 from ..formatting import format_number
 from ..jobs.claim import get_queues_with_ready_jobs
 from ..models import Job
-from ..models.querysets import Negated
+from ..models.querysets import IS_ABANDONED, Negated
 
 # The counts that may stop early, such as those of the admin's lists, are exact up to this number.
 MAX_COUNT = 100_000
@@ -51,7 +51,7 @@ STATE_INDEXES: list[tuple[str, Q, Sequence[Any]]] = [
 # The same for the counts of `QueueStatus`.
 QUEUE_COUNTS: list[tuple[str, Q, Sequence[Any]]] = [
     *(each for each in STATE_INDEXES if each[0] not in (State.CANCELLED, State.DONE)),
-    ("expired", Q(state=State.RUNNING, lease_until__lt=Now()), ["pk"]),
+    ("expired", IS_ABANDONED, ["pk"]),
     ("overdue", Q(state=State.SCHEDULED, run_after__lt=Now()), ["run_after"]),
 ]
 DELAYS = {"expired": Now() - Min("lease_until"), "overdue": Now() - Min("run_after")}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from ..conf import are_schedules_enabled
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
+from ..models.querysets import IS_HELD_SQL
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
 from ..policies.queues import IS_PAUSED
 from .status import MAX_LISTED_QUEUES
@@ -35,8 +36,8 @@ DEMAND = f"""
         SELECT queue FROM django_pgqueue_job WHERE state = 'scheduled' AND run_after <= statement_timestamp()
         ORDER BY run_after, id LIMIT {MAX_COUNTED_JOBS}
     ), running AS MATERIALIZED (
-        SELECT queue, lease_until > statement_timestamp() AS has_worker FROM django_pgqueue_job
-        WHERE state = 'running' ORDER BY id LIMIT {MAX_COUNTED_JOBS}
+        SELECT queue, {IS_HELD_SQL} AS has_worker
+        FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT {MAX_COUNTED_JOBS}
     ), blocked_keys AS MATERIALIZED ({_BLOCKED_KEYS}), {_LIMIT_CAPACITY}, waiting AS (
         -- Ready jobs.
         SELECT names.queue FROM ({READY_QUEUES} LIMIT {MAX_LISTED_QUEUES}) AS names CROSS JOIN LATERAL (

@@ -18,7 +18,6 @@ from django.db.models import (
     Q,
     QuerySet,
     TextChoices,
-    TextField,
     When,
 )
 from django.db.models.expressions import RawSQL
@@ -46,7 +45,13 @@ from ..formatting import clamp_datetime_for_display, format_duration, format_num
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
-from ..models.querysets import HAS_ACTIVE_PAUSE, RETRY_REFUSAL, SHOWN_STATE, build_same_header_sql
+from ..models.querysets import (
+    HAS_ACTIVE_PAUSE,
+    RETRY_REFUSAL,
+    SHOWN_STATE,
+    HasLiveWorker,
+    build_same_header_sql,
+)
 from ..tracebacks import CANCELLATION_CLASSES, MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. The admin's lists have older failures and rejections.
@@ -85,6 +90,7 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
         clock: datetime
         shown_state: str
         last_workers: list[str] | None
+        has_live_worker: bool
         is_queue_paused: bool
         queue_concurrency: int | None
         has_needs: bool
@@ -216,14 +222,6 @@ def format_timestamp(at: datetime, zone: tzinfo | None = None) -> str:
     return f"{timezone.localtime(at, zone) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
-class LastArrayItem(Func):
-    """A database function that returns the last item of a text array."""
-
-    template = "(%(expressions)s)[cardinality(%(expressions)s)]"
-    arity = 1
-    output_field = TextField()
-
-
 class LastArrayItems(Func):
     """A database function that returns the last MAX_HISTORY_ROWS items of a text array."""
 
@@ -294,6 +292,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         clock=Now(),
         shown_state=SHOWN_STATE,
         last_workers=LastArrayItems(F("worker_ids")),
+        has_live_worker=HasLiveWorker("worker_ids"),
         is_queue_paused=Exists(pauses),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
@@ -492,7 +491,7 @@ def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> _Outcom
 def _get_outcome_from_job_state(job: HistoryJob, generation: int) -> _Outcome | None:
     """Return the outcome of the last attempt of a job that is running or done."""
     if generation == job.generation and job.state == State.RUNNING:
-        is_expired = job.lease_until is not None and job.lease_until < job.clock
+        is_expired = job.lease_until is not None and job.lease_until < job.clock and not job.has_live_worker
         return (AttemptStatus.LOST, job.lease_until) if is_expired else (AttemptStatus.RUNNING, None)
     if generation == job.generation and job.state == State.DONE:
         status = AttemptStatus.FAILED if job.shown_state == SHOWN_AS_RETRIED else AttemptStatus.DONE

@@ -25,9 +25,13 @@ class PgBouncer:
         mode: The `pool_mode`, such as "session" or "transaction".
         log: The file for PgBouncer's output.
         pool_size: The maximum number of connections to the server.
+        settings: Further lines for the section [pgbouncer].
     """
 
-    def __init__(self, server: Target, *, mode: str, log: Path, pool_size: int = 20) -> None:
+    def __init__(
+        self, server: Target, *, mode: str, log: Path, pool_size: int = 20, settings: str = ""
+    ) -> None:
+        self._settings = settings
         self._server, self._mode, self._log, self._pool_size = server, mode, log, pool_size
         self._user = _get_socket_owner(server) if os.geteuid() == 0 else None  # PgBouncer cannot run as root.
 
@@ -56,7 +60,7 @@ class PgBouncer:
         settings.write_text(
             f"[databases]\n* = {server}\n"
             f"[pgbouncer]\nunix_socket_dir = {self._folder}\nlisten_port = {PORT}\nauth_type = any\n"
-            f"pool_mode = {self._mode}\ndefault_pool_size = {self._pool_size}\n"
+            f"pool_mode = {self._mode}\ndefault_pool_size = {self._pool_size}\n{self._settings}\n"
         )
         if self._user:
             for path in (self._folder, settings):

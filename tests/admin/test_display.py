@@ -13,6 +13,7 @@ from django.utils import timezone
 from django_pgqueue.models import Job, Rejection, Worker
 from tests.admin.helpers import get_page_text, get_row_cells
 from tests.admin.paths import JOBS
+from tests.monitoring.overview import add_worker
 
 BASE = "/admin/django_pgqueue/"
 MakeJob = Callable[..., Job]
@@ -51,7 +52,10 @@ def test_job_list_shows_attempt_and_lease_details(
         generation=7,
         worker_ids=["a:1", "b:2"],
     )
+    add_worker("live", lease=timedelta(seconds=30))
+    in_transaction = make_job("running", lease_until=lost.lease_until, worker_ids=["live"])
     page = superuser_client.get(JOBS)
+    assert get_row_cells(page, in_transaction)["task_summary"].endswith("lease: held by a transaction")
     assert re.search(r"lease: 25 s left$", get_row_cells(page, held)["task_summary"])
     row = get_row_cells(page, lost)
     assert re.search(r" b:2 lease: expired 40 s ago$", row["task_summary"])

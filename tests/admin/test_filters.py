@@ -10,6 +10,7 @@ from django.utils import timezone
 from django_pgqueue.models import Job
 from tests.admin.helpers import get_page_text
 from tests.admin.paths import JOBS
+from tests.monitoring.overview import add_worker
 
 MakeJob = Callable[..., Job]
 
@@ -26,6 +27,10 @@ def test_jobs_are_filtered_by_state_and_queue(superuser_client: Client, make_job
 def test_jobs_whose_lease_has_expired_have_a_filter(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("running")
     lost = make_job("running", lease_until=timezone.now() - timedelta(seconds=1))
+    add_worker("live", lease=timedelta(seconds=30))
+    make_job(
+        "running", lease_until=lost.lease_until, worker_ids=["live"]
+    )  # Its transaction blocks the renewal.
     assert [job.pk for job in superuser_client.get(f"{JOBS}?state=expired").context["cl"].result_list] == [
         lost.pk
     ]

@@ -115,7 +115,8 @@ def test_session_settings_are_not_applied_behind_pooler() -> None:
         with mock.patch.object(psycopg.ConnectionInfo, "backend_pid", 1):
             connection.ensure_connection()
         assert get_setting("client_connection_check_interval") == "0"
-        assert get_setting("application_name") != "pgqueue w job"
+        # A pooler applies the name from the login to each of this client's transactions, and to no other client's.
+        assert connection.connection.info.get_parameters()["application_name"] == "pgqueue w job"
 
 
 def test_unsupported_session_setting_is_skipped() -> None:

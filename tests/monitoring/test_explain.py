@@ -12,6 +12,7 @@ from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, LimitState, Queue, Worker
 from testproject import consumer
+from tests.monitoring.overview import add_worker
 from tests.support.history import get_history_summary
 from tests.support.jobs import claim_one, expire, new_job, save_outcome_batch
 
@@ -90,7 +91,11 @@ def test_explanation_of_running_job_shows_worker_and_cancel_request() -> None:
         get_history_summary(job_id)[0]
         == "Held by box-1, whose lease expired at T; no worker has reclaimed the job yet."
     )
-    assert "stuck in its own transaction" in get_history_summary(job_id)[1]
+    add_worker("box-1", lease=timedelta(seconds=30))
+    assert get_history_summary(job_id)[0] == (
+        "Running for N s on box-1, in a transaction that has outlasted the lease. "
+        "The job cannot be reclaimed or cancelled until the transaction ends."
+    )
 
 
 def test_explanation_of_finished_job_shows_outcome() -> None:

@@ -35,7 +35,7 @@ def before_fence(lab: ScenarioContext) -> None:
 
 
 @scenarios.add(
-    "pause-in-transaction", "A worker is paused in a transactional task: its row lock prevents a reclaim"
+    "pause-in-transaction", "A worker is paused in a transactional task: another worker ends the transaction"
 )
 def in_transaction(lab: ScenarioContext) -> None:
     lab.enqueue("transactional", gate="go")
@@ -43,16 +43,16 @@ def in_transaction(lab: ScenarioContext) -> None:
     lab.wait_for_checkpoint(1)
     _freeze(lab, paused)
     lab.worker("B")
-    lab.wait_for_query(
-        "the lease has been expired for a full lease period",
-        "SELECT lease_until + interval '2 seconds' < clock_timestamp() FROM django_pgqueue_job",
+    lab.wait_for_checkpoint(1, 2)
+    lab.check_value(
+        "the job's history has the rollback", "SELECT kind FROM django_pgqueue_event", "rolled_back"
     )
-    lab.check_value("the locked job was not reclaimed", "SELECT generation FROM django_pgqueue_job", 1)
-    _thaw(lab, paused)
     lab.open_gate("go")
-    lab.wait_for_state(1, "done", 1)
+    lab.wait_for_state(1, "done", 2)
+    _thaw(lab, paused)
+    _await_rejection(lab, "%")
     rows = lab.observer.run("SELECT kind, generation FROM lab_effects")
-    lab.check("the effect happened once", rows == [["transactional", 1]], rows)
+    lab.check("the effect happened once, by the owner", rows == [["transactional", 2]], rows)
     _finish(lab)
 
 

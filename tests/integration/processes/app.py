@@ -23,6 +23,8 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `no-sweep`: Disable the periodic scan for blocked jobs.
 - `keep-prefetched`: Release a prefetched job after it has waited 600 seconds for a slot, instead of five.
 - `rare-polls`: Keep the scan for expired leases from shortening a long poll interval.
+- `quick-stall-checks`: Check a silent worker every 0.2 seconds, and look for one every 0.5 seconds.
+- `late-heartbeat`: Send no heartbeat, as in the first moments of a worker.
 - `quick-flushes`, `rare-flushes`: Flush statistics every 0.2 or 600 seconds.
 - `print-iterations`: Print a line for each iteration of the worker loop.
 - `late-iteration`: Let the shutdown timeout pass in the middle of an iteration of the worker loop.
@@ -31,6 +33,7 @@ PROCESS_FAULTS is a comma-separated list of these names:
 - `short-refusals`: A job or a worker gives up after its login has been refused for one second, unless work is at risk.
 - `short-refusals-at-risk`: It gives up after two seconds if work is at risk.
 - `secret-store`: Fetch the password for each login, as `fetch_passwords_from_store()` describes.
+- `unknown-host`: Fail to look up any host, until the gate `dns` opens. Only the database `other` then has a host name.
 - `block-errors`: Block a log handler for errors until the gate `receivers` opens.
 - `no-event-loop`: Fail to create the event loop for async tasks.
 - `short-loop-limits`: Stop after the event loop is blocked for two seconds, and configure no shutdown timeout, as in
@@ -42,6 +45,7 @@ import json
 import logging
 import multiprocessing
 import os
+import socket
 import sys
 import threading
 import time
@@ -123,6 +127,16 @@ class ProcessesConfig(AppConfig):
                 replace_attribute(processes, fault.removeprefix("shorten-"), 1.0)
         if "late-cancellation" in FAULTS:
             notice_cancellations_only_during_commits()
+        if "quick-stall-checks" in FAULTS:
+            from django_pgqueue.maintenance import stalled_workers
+            from django_pgqueue.worker import maintenance
+
+            replace_attribute(stalled_workers, "CHECK_SECONDS", 0.2)
+            replace_attribute(maintenance, "STALLED_WORKER_SECONDS", 0.5)
+        if "late-heartbeat" in FAULTS:
+            from django_pgqueue.worker.heartbeat import Heartbeat
+
+            replace_attribute(Heartbeat, "run", lambda self: None)
         if "print-iterations" in FAULTS:
             print_loop_iterations()
         if "slow-callbacks" in FAULTS:
@@ -179,6 +193,8 @@ class ProcessesConfig(AppConfig):
             shorten_waits_for_refused_logins()
         if "secret-store" in FAULTS:
             fetch_passwords_from_store()
+        if "unknown-host" in FAULTS:
+            fail_host_lookups()
         if "block-errors" in FAULTS:
             for handler in (logging.StreamHandler(), BlockingHandler(logging.ERROR)):
                 logging.getLogger("django_pgqueue").addHandler(handler)
@@ -354,6 +370,22 @@ def fetch_passwords_from_store() -> None:
         return {**get_params(wrapper), "password": secrets[client]}
 
     replace_attribute(DatabaseWrapper, "get_connection_params", get_params_from_store)
+
+
+def fail_host_lookups() -> None:
+    from django.conf import settings
+
+    from .notes import FILES
+
+    look_up = socket.getaddrinfo
+
+    def look_up_after_gate(host: str, *args: Any, **kwargs: Any) -> Any:
+        if not (FILES / "gate-dns").exists():
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return look_up("127.0.0.1", *args, **kwargs)
+
+    settings.DATABASES["other"].update(HOST="localhost", NAME=settings.DATABASES["default"]["NAME"])
+    replace_attribute(socket, "getaddrinfo", look_up_after_gate)
 
 
 def raise_error_without_descriptors(*args: Any) -> None:

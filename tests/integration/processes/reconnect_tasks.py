@@ -68,6 +68,16 @@ def connect(alias: str = "default") -> None:
 
 
 @task()
+def query(alias: str = "default", statements: int = 1) -> None:
+    for number in range(statements):
+        if number:
+            note("started")
+            wait_for_gate("enter")
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SELECT 1")
+
+
+@task()
 async def aconnect() -> None:
     await sync_to_async(connect.func)()
 

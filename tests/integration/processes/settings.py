@@ -1,8 +1,8 @@
 """Settings of the workers under test: the test project's DATABASES and TASKS, without the shop app.
 
-PROCESS_SETTINGS is a JSON object of overrides. Its keys are `database` (each DATABASES entry), `options` (the
-database OPTIONS), `tasks` (the TASKS OPTIONS, with durations in seconds) and `isolation` (the name of a
-psycopg IsolationLevel).
+PROCESS_SETTINGS is a JSON object of overrides. Its keys are `database` (each DATABASES entry), `other` (only
+that entry), `options` (the database OPTIONS), `tasks` (the TASKS OPTIONS, with durations in seconds) and `isolation`
+(the name of a psycopg IsolationLevel).
 """
 
 import json
@@ -35,6 +35,7 @@ for _config in DATABASES.values():
         from psycopg import IsolationLevel
 
         _config["OPTIONS"]["isolation_level"] = IsolationLevel[OVERRIDES["isolation"]]
+DATABASES["other"].update(OVERRIDES.get("other", {}))
 
 TASKS["default"]["QUEUES"] = []
 # Tests wait for retries in real time, and the default delays reach minutes.

@@ -39,7 +39,7 @@ def run_until(harness: ProcessHarness, step: str, *flags: str, count: int = 1) -
 def interrupt(harness: ProcessHarness, worker: Worker, signal: Signals) -> None:
     if signal == SIGSTOP:
         worker.freeze()
-        # A frozen transaction keeps its locks until idle_in_transaction_session_timeout ends the session.
+        # The next worker would do the same, but only after several seconds.
         harness.terminate(worker, "job")
     else:
         worker.send(signal)

@@ -1,0 +1,171 @@
+"""End the transactions of a stalled worker, whose locks would keep its jobs from running again.
+
+An expired lease normally frees a job, but a reclaim skips a locked row, and the next attempt waits for any other lock
+that the previous one holds. PostgreSQL cannot tell a suspended client from a task that is slow between two queries, so
+no idle timeout is safe. The workers table can: a worker is *silent* once its last heartbeat is older than its longest
+lease.
+
+Silence alone proves nothing, because an outage or a lock on that table silences healthy workers too. The observer
+therefore writes the silent worker's row itself, once a second. If that succeeds CHECKS_BEFORE_TERMINATION times in a
+row, the worker could have written its row as well.
+
+Every worker runs `StalledWorkerTerminator` on its maintenance thread. It only releases locks. The ordinary reclaim then
+recovers the jobs, and fencing rejects whatever the stalled worker writes later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+
+from django.db import ProgrammingError, connections, transaction
+from django.db.models import Exists, F, OuterRef
+from django.db.models.functions import Now
+
+from ..constants import EventKind
+from ..db.connections import atomic_with_short_lock_timeout
+from ..db.errors import first_line_of_error, suppress_timeout
+from ..db.sessions import WORKER_ID_SUFFIX_CHARS
+from ..db.sql import fetch_all
+from ..log import escape_unprintable, log_extra, logger
+from ..models import Event, Job, Worker
+from ..models.querysets import LastArrayItem
+
+CHECK_SECONDS = 1.0
+# After an outage or a lock, a healthy worker writes its row within about two seconds.
+CHECKS_BEFORE_TERMINATION = 7
+
+_SILENT_AT = F("seen_at") + F("longest_lease")
+
+# The sessions of the given workers that may hold locks. A session's name has the random suffix of its worker's ID, also
+# behind PgBouncer. The last column is how long both the session and the worker's loop have sent no statement, so it
+# stays short if only the heartbeat is in trouble. Without `pg_read_all_stats`, another role's session shows no state or
+# time. Ending a commit that waits for a synchronous standby would make it visible too early.
+SELECT_LOCKING_SESSIONS = f"""
+    WITH session AS (
+        SELECT worker, pid, state, backend_xid, wait_event, query_start,
+               max(query_start) FILTER (WHERE strpos(application_name, suffix || ' loop') > 0)
+                   OVER (PARTITION BY worker) AS loop_query_start
+        FROM unnest(%s::text[]) AS worker CROSS JOIN right(worker, {WORKER_ID_SUFFIX_CHARS}) AS suffix
+        JOIN pg_stat_activity ON strpos(application_name, suffix || ' ') > 0
+        WHERE starts_with(application_name, 'pgqueue ')
+    )
+    SELECT worker, pid, statement_timestamp() - GREATEST(query_start, loop_query_start) FROM session
+    WHERE wait_event IS DISTINCT FROM 'SyncRep'
+      AND (state <> 'idle' OR backend_xid IS NOT NULL OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))
+"""
+
+
+class StalledWorkerTerminator:
+    """Terminates the database sessions in which other workers have stalled. `worker` is the ID of the observer."""
+
+    def __init__(self, *, worker: str, using: str) -> None:
+        self._worker = worker
+        self._using = using
+        self._passed_checks: dict[str, int] = {}  # By the ID of each silent worker that holds locks.
+        self._seconds_until_silence: float | None = None
+        self._protected_pids: set[int] = set()  # The sessions that this role has failed to terminate.
+
+    def run_once(self) -> int:
+        """Check each silent worker that holds locks. Return 0, because the next check must not follow immediately."""
+        previous, self._passed_checks = self._passed_checks, {}  # An error restarts every count.
+        silent = self._find_silent_workers()
+        for worker in {worker for worker, _, _ in self._fetch_locking_sessions(list(silent))}:
+            self._passed_checks[worker] = 0
+            with suppress_timeout(), atomic_with_short_lock_timeout(self._using):
+                # This write needs the same locks as a heartbeat. It also makes observers take turns.
+                rows = Worker.objects.using(self._using).alias(silent_at=_SILENT_AT)
+                if rows.filter(pk=worker, silent_at__lt=Now()).update(seen_at=F("seen_at")):
+                    self._passed_checks[worker] = previous.get(worker, 0) + 1
+                if self._passed_checks[worker] >= CHECKS_BEFORE_TERMINATION:
+                    self._terminate_sessions(worker, silent[worker])
+        return 0
+
+    def get_seconds_until_next_run(self) -> float | None:
+        """Return when to repeat a check, or when the next worker can become silent, if there is one."""
+        if self._passed_checks:
+            return CHECK_SECONDS
+        return (
+            None if self._seconds_until_silence is None else max(self._seconds_until_silence, CHECK_SECONDS)
+        )
+
+    def _find_silent_workers(self) -> dict[str, timedelta]:
+        """Return the longest lease of each silent worker, by its ID."""
+        others = Worker.objects.using(self._using).exclude(pk=self._worker).exclude(longest_lease=None)
+        with atomic_with_short_lock_timeout(self._using):
+            rows = list(others.values_list("pk", "longest_lease", Now() - F("seen_at")))
+        remaining = [(lease - unseen_for).total_seconds() for _, lease, unseen_for in rows]
+        self._seconds_until_silence = min([seconds for seconds in remaining if seconds >= 0], default=None)
+        return {worker: lease for worker, lease, unseen_for in rows if unseen_for > lease}
+
+    def _fetch_locking_sessions(self, workers: Sequence[str]) -> list[tuple[str, int, timedelta | None]]:
+        if not workers:
+            return []
+        with _use_login_role(self._using):
+            return fetch_all(SELECT_LOCKING_SESSIONS, [workers], self._using)
+
+    def _terminate_sessions(self, worker: str, lease: timedelta) -> None:
+        # The children of a suspended parent keep working, and can still commit.
+        pids = [
+            pid
+            for _, pid, quiet_for in self._fetch_locking_sessions([worker])
+            if quiet_for is None or quiet_for > lease
+        ]
+        if terminated := [pid for pid in pids if self._terminate_session(worker, pid)]:
+            logger.warning(
+                "Worker %s has sent no heartbeat for over %g s. Released its locks by ending its database "
+                "sessions (PID %s).",
+                escape_unprintable(worker),
+                lease.total_seconds(),
+                ", ".join(map(str, terminated)),
+                extra=log_extra("stalled_worker"),
+            )
+            self._record_events(worker)
+
+    def _terminate_session(self, worker: str, pid: int) -> bool:
+        try:
+            with _use_login_role(self._using):
+                return bool(fetch_all("SELECT pg_terminate_backend(%s)", [pid], self._using)[0][0])
+        except ProgrammingError as error:
+            if pid not in self._protected_pids:
+                self._protected_pids.add(pid)
+                logger.error(
+                    "Worker %s has stalled while holding locks, and its database session (PID %s) could not be "
+                    "ended: %s. Give all workers the same database role, or grant them pg_signal_backend.",
+                    escape_unprintable(worker),
+                    pid,
+                    first_line_of_error(error),
+                    extra=log_extra("stalled_worker"),
+                )
+            return False
+
+    def _record_events(self, worker: str) -> None:
+        """Add the rollback to the history of the stalled worker's jobs that are not reclaimed yet."""
+        events = Event.objects.using(self._using)
+        recorded = events.filter(
+            job_id=OuterRef("pk"), generation=OuterRef("generation"), kind=EventKind.ROLLED_BACK
+        )
+        jobs = Job.objects.using(self._using).running().alias(worker=LastArrayItem("worker_ids"))
+        events.bulk_create(
+            Event(
+                job_id=job_id,
+                generation=generation,
+                kind=EventKind.ROLLED_BACK,
+                actor=self._worker,
+                note=f"worker {worker} had stalled, so its open transactions were ended",
+            )
+            for job_id, generation in jobs.filter(~Exists(recorded), worker=worker).values_list(
+                "pk", "generation"
+            )
+        )
+
+
+@contextmanager
+def _use_login_role(using: str) -> Iterator[None]:
+    """Suspend Django's `assume_role` in the block, because a session belongs to the role that has logged in."""
+    with transaction.atomic(using=using):
+        with connections[using].cursor() as cursor:
+            cursor.execute("SET LOCAL ROLE NONE")
+        yield
+        transaction.set_rollback(True, using=using)  # Restores the role in an enclosing transaction.
