@@ -18,7 +18,7 @@ from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import is_lock_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
-from .claim import NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
+from .claim import MAX_PREFETCH_BYTES, NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
 from .lease import (
     LEASE_COLUMNS,
     Lease,
@@ -53,13 +53,23 @@ _IS_RECLAIMABLE = f"""NOT {IS_EXHAUSTED}
           AND NOT j.queue = ANY (%(excluded)s::text[])
 """
 # Also records the lost attempt as a failure, unless the job was only reserved. SKIP LOCKED skips jobs that their owner
-# is starting, renewing or finishing.
+# is starting, renewing or finishing. The last job is the one that exceeds the budget for payloads, so that even the
+# largest job is reclaimed by a worker that never has a free slot.
 RECLAIM = f"""
-    WITH candidate AS MATERIALIZED (
+    WITH locked AS MATERIALIZED (
         SELECT j.id, j.generation, COALESCE(j.worker_ids[cardinality(j.worker_ids)], '') AS worker, j.lease_until,
-               j.task, j.last_attempted_at, j.attempts
+               j.task, j.last_attempted_at, j.attempts, j.payload
         FROM django_pgqueue_job AS j WHERE {_HAS_EXPIRED_LEASE} AND {_IS_RECLAIMABLE} {JOB_ID_FILTER}
         ORDER BY j.priority DESC, j.id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+    ), cutoff AS (
+        SELECT number
+        FROM (
+            SELECT row_number() OVER earlier AS number, sum(octet_length(payload::text)) OVER earlier AS total_bytes
+            FROM locked WINDOW earlier AS (ROWS UNBOUNDED PRECEDING)
+        ) AS totals
+        WHERE total_bytes > {MAX_PREFETCH_BYTES} LIMIT 1
+    ), candidate AS MATERIALIZED (
+        SELECT * FROM locked LIMIT (SELECT number FROM cutoff)
     ), lost AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, claimed_at, kind, task, worker, exception_class,
                                             message, traceback, will_retry, lease_expired_at)
@@ -87,8 +97,8 @@ def reclaim(
 ) -> list[Lease]:
     """Claim up to `limit` jobs whose lease has expired and that have attempts left, highest priority first.
 
-    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. For the other
-    arguments, see `claim()`.
+    Each job's interrupted attempt is recorded as a failure. Jobs in `excluded_queues` are skipped. Fewer jobs
+    are claimed if their payloads are large. For the other arguments, see `claim()`.
     """
     if limit < 1:
         return []

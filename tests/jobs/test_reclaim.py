@@ -107,3 +107,12 @@ def test_scan_ignores_an_expired_lease_only_if_the_worker_holds_that_claim(lease
 def test_scan_ignores_a_reclaimable_job_in_another_queue(lease):
     expire(lease.job_id)
     assert not reclaim.has_expired_leases(queues=["other"], excluded_queues=(), held=(), using="default")
+
+
+def test_reclaim_stops_after_the_job_that_exceeds_the_budget_for_payloads():
+    ids = [new_job(payload={"args": ["x" * size * 1024**2]}) for size in (0, 9, 9, 17, 0)]
+    claim.claim(worker="A", size=ClaimSize(limit=5))
+    expire(*ids)
+    batches = [[lease.job_id for lease in reclaim.reclaim(worker="B", limit=10)] for _ in range(3)]
+    assert batches == [ids[:3], ids[3:4], ids[4:]]
+    assert Failure.objects.count() == 5
