@@ -18,7 +18,7 @@ from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue.constants import MAX_ARGUMENT_BYTES
+from django_pgqueue.constants import MAX_ARGUMENT_BYTES, MIN_RESULT_BYTES
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.jobs import claim
 from django_pgqueue.models import Failure
@@ -203,7 +203,7 @@ def test_non_utf8_bytes_raise_same_error_as_django():
 
 
 def test_oversized_sequence_fails_before_iteration():
-    with pytest.raises(InvalidPayload, match=r"args\[0\] has more than"):
+    with pytest.raises(InvalidPayload, match=f"at least 1{'0' * 14}. bytes of JSON exceed the limit"):
         encode_payload([range(10**15)], {})
 
 
@@ -590,16 +590,45 @@ def test_long_text_is_truncated_in_the_middle_with_marker():
 def test_limit_on_tiny_floats_matches_their_size_in_postgresql(db, number: float) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT length(%s::jsonb::text) + 1", [json.dumps(number)])
-        fitting = 4 * MAX_PAYLOAD_BYTES // cursor.fetchone()[0]
+        fitting = 4 * MIN_RESULT_BYTES // cursor.fetchone()[0]
     numbers = [number] * int(fitting * 0.98)
-    assert decode_payload(encode_payload(numbers, {})) == (numbers, {})
+    assert decode_payload(encode_payload(numbers, {}, max_bytes=MIN_RESULT_BYTES)) == (numbers, {})
     numbers = [number] * int(fitting * 1.02)
     with pytest.raises(InvalidPayload, match="tiny floats.*round them"):
-        encode_payload(['\\"'], {"nested": [numbers]})
-    assert json.loads(encode_result(numbers)) == numbers
-    assert encode_payload(numbers, {}, max_bytes=2 * MAX_PAYLOAD_BYTES)
+        encode_payload(['\\"'], {"nested": [numbers]}, max_bytes=MIN_RESULT_BYTES)
+    assert json.loads(encode_result(numbers, max_bytes=MIN_RESULT_BYTES)) == numbers
+    assert encode_payload(numbers, {}, max_bytes=2 * MIN_RESULT_BYTES)
+    with pytest.raises(InvalidPayload, match="the return value.*tiny floats"):
+        encode_result(numbers * 20, max_bytes=16 * MIN_RESULT_BYTES)
 
 
 @pytest.mark.parametrize("value", ["5e-324", '"5e-324', 1e-7])
 def test_strings_and_small_floats_are_not_refused_as_tiny_floats(value: object) -> None:
-    assert decode_payload(encode_payload([value] * 90_000, {})) == ([value] * 90_000, {})
+    assert decode_payload(encode_payload([value] * 90_000, {}, max_bytes=1024**2)) == ([value] * 90_000, {})
+
+
+@given(value=json_values)
+@settings(deadline=None)
+def test_value_of_exactly_the_limit_is_accepted(value: object) -> None:
+    """The size that is counted while a value is copied must never exceed its real size."""
+    args = ["x" * 70_000, value, [value, value], value]
+    text = encode_payload(args, {})
+    assert normalize_arguments(args, {}, max_bytes=len(text.encode()) - len('{"args":,"kwargs":}'))
+
+
+def test_shared_list_is_checked_at_its_deepest_position() -> None:
+    shared = nested(MAX_DEPTH - 5, list)
+    with pytest.raises(InvalidPayload, match="levels deep"):
+        encode_payload(["x" * 70_000, shared, [[[[[[[[shared]]]]]]]]], {})
+
+
+def test_error_does_not_advise_a_limit_above_the_maximum() -> None:
+    with pytest.raises(InvalidPayload, match="pass its ID$"):
+        encode_payload(["x" * 1024**2] * 101, {}, max_bytes=MAX_ARGUMENT_BYTES.maximum)
+
+
+@pytest.mark.slow
+def test_result_with_more_items_than_jsonb_can_hold_is_refused() -> None:
+    with pytest.raises(InvalidPayload, match="more items than PostgreSQL can store"):
+        encode_result([[1] * 1000] * 25_000, max_bytes=MAX_ARGUMENT_BYTES.maximum)
+    assert encode_result("1," * 25_000_000, max_bytes=MAX_ARGUMENT_BYTES.maximum)

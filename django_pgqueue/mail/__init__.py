@@ -23,10 +23,13 @@ from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interru
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task
+from ..tasks.batches import limit_count
 from .delivery import deliver
-from .messages import encode_message
+from .messages import TOO_LARGE, encode_message
 
 __all__ = ["EmailBackend"]
+
+MAX_MESSAGES = 100_000
 
 _email_task = task(
     backend=conf.get_email_task_backend(),
@@ -102,20 +105,24 @@ class EmailBackend(BaseEmailBackend):
         Raises:
             ValueError: If a header or an address is invalid, and one of Django's backends delivers the message.
             InvalidPayload: If a message is too large, or has an attribute that cannot be stored.
+            InvalidTask: If there are more than 100,000 messages.
             ImproperlyConfigured: If the delivering backend or the queue is invalid.
         """
         backend_class = conf.get_delivery_backend_class(self.using)
         queue_name = conf.get_email_queue(self.queue_name)
-        calls = [
-            (email_task, encode_message(message, backend_class))
-            for message in email_messages
-            if message.recipients() and (email_task := _choose_task(message))
-        ]
+        calls: list[tuple[PgTask[..., None], dict[str, Any]]] = []
+        attachments: list[Any] = []
+        for message in limit_count(email_messages, MAX_MESSAGES, "emails"):
+            if message.recipients() and (email_task := _choose_task(message)):
+                stored = encode_message(message, backend_class)
+                if stored["attachments"] != attachments:  # A mailing holds one copy of its attachments.
+                    attachments = stored["attachments"]
+                calls.append((email_task, {**stored, "attachments": attachments}))
         try:
             if calls:
                 self._enqueue(calls, queue_name)
         except InvalidPayload as error:  # The messages are valid JSON, so only their size remains.
-            raise InvalidPayload(f"The email is too large. Up to 25 MB fit by default ({error}).") from None
+            raise InvalidPayload(TOO_LARGE.format(error)) from None
         except Exception as error:
             reraise_interruption(error)
             if not self.fail_silently:

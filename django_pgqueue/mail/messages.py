@@ -28,11 +28,21 @@ from django.core.mail.backends import console, locmem, smtp
 from django.utils import timezone
 from django.utils.functional import Promise
 
+from ..conf import get_max_email_bytes
 from ..exceptions import InvalidPayload
-from ..serialization import SURROGATE, from_tagged_json, get_class_path, normalize_json, to_tagged_json
+from ..normalization import SURROGATE
+from ..serialization import (
+    build_size_error,
+    from_tagged_json,
+    get_class_path,
+    normalize_json,
+    reject_oversized_text,
+    to_tagged_json,
+)
 
 # These send the message as Django renders it. The file backend is a subclass of the console backend.
 STANDARD_BACKENDS = (smtp.EmailBackend, console.EmailBackend, locmem.EmailBackend)
+TOO_LARGE = "The email is too large. Up to 25 MB fit by default ({})."
 _TEXT_FIELDS = ("subject", "body", "from_email")
 _ADDRESS_FIELDS = ("to", "cc", "bcc", "reply_to")
 _FIELDS = {*_TEXT_FIELDS, *_ADDRESS_FIELDS, "extra_headers", "alternatives", "attachments"}
@@ -53,6 +63,8 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
     An extra attribute that cannot be stored is left out if `backend_class` is Django's own, which reads none.
     """
     _check_rendering_methods(type(message))
+    max_bytes = get_max_email_bytes()
+    _check_content_size(message, max_bytes)
     requires_attributes = not backend_class.__module__.startswith("django.")
     stored: dict[str, Any] = {
         "subject": None if message.subject is None else _encode(str(message.subject)),
@@ -66,14 +78,14 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
             for item in getattr(message, "alternatives", ())
         ],
         "attachments": [_encode_attachment(item) for item in message.attachments],
-        "attributes": _encode_attributes(message, are_required=requires_attributes),
+        "attributes": _encode_attributes(message, max_bytes, are_required=requires_attributes),
     }
     if issubclass(backend_class, STANDARD_BACKENDS):
         _validate_and_render(decode_message(stored))
     else:  # A service's API has its own rules, and takes headers that are not text.
         for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
             if isinstance(value, int | float | list | tuple | None):
-                header[1] = normalize_json(value, "a header", extended_types=True)
+                header[1] = normalize_json(value, "a header", extended_types=True, max_bytes=max_bytes)
     defaults = EmailMessage(from_email="unused@example.com").message()
     header_names = {name.lower() for name in message.extra_headers}
     stored["default_headers"] = [
@@ -112,6 +124,15 @@ def _validate_and_render(message: EmailMessage) -> None:
     message.message().as_bytes()
 
 
+def _check_content_size(message: EmailMessage, max_bytes: int) -> None:
+    """Refuse a message before its parts are encoded and rendered, which copies a shared part for each use."""
+    parts = [*getattr(message, "alternatives", ()), *message.attachments]
+    values = (value for part in parts if isinstance(part, list | tuple) for value in part)
+    if (size := sum(len(value) for value in values if isinstance(value, str | bytes))) > max_bytes:
+        error = build_size_error("its parts", size, max_bytes, is_exact=False)
+        raise InvalidPayload(TOO_LARGE.format(error))
+
+
 def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
     for name in filter(_RENDERING_METHOD.fullmatch, dir(EmailMultiAlternatives)):
         standard = [getattr(base, name, None) for base in (EmailMessage, EmailMultiAlternatives)]
@@ -122,7 +143,7 @@ def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
             )
 
 
-def _encode_attributes(message: EmailMessage, *, are_required: bool) -> str:
+def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: bool) -> str:
     """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
     attributes = {
         name: value
@@ -141,7 +162,7 @@ def _encode_attributes(message: EmailMessage, *, are_required: bool) -> str:
         if is_unset or name in _FIELDS | _IGNORED_ATTRIBUTES:
             continue
         try:
-            encoded[name] = normalize_json(value, name, depth=2, extended_types=True)
+            encoded[name] = normalize_json(value, name, depth=2, extended_types=True, max_bytes=max_bytes)
         except InvalidPayload as error:
             if are_required:
                 raise InvalidPayload(
@@ -152,6 +173,7 @@ def _encode_attributes(message: EmailMessage, *, are_required: bool) -> str:
 
 
 def _encode_header(value: object) -> Any:
+    reject_oversized_text(value, "An email's header")
     if isinstance(value, list | tuple):
         value = ", ".join(map(str, value))
     return _encode(format_datetime(value) if isinstance(value, datetime) else str(value))

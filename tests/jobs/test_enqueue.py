@@ -323,7 +323,7 @@ def test_maximum_size_payload_is_accepted() -> None:
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("limit", [2000, 3 * MAX_PAYLOAD_BYTES])
+@pytest.mark.parametrize("limit", [2000, MAX_PAYLOAD_BYTES + 1000])
 @pytest.mark.parametrize(
     "enqueue",
     [

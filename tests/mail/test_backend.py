@@ -363,3 +363,13 @@ def test_deployment_check_warns_about_a_development_backend(configure: Any, name
 def test_deployment_check_is_silent_about_other_backends(configure: Any, backend: str) -> None:
     configure(backend)
     assert get_deployment_warnings() == []
+
+
+def test_messages_hold_one_copy_of_a_shared_attachment(queued: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[Any] = []
+    monkeypatch.setattr(EmailBackend, "_enqueue", lambda self, given, queue_name: calls.extend(given))
+    contents = [b"a", b"a", b"b"]
+    messages = [EmailMessage(to=TO, attachments=[("a.bin", content)]) for content in contents]
+    EmailBackend(using=USING).send_messages([*messages, EmailMessage(to=TO)])
+    first, second, third, last = [stored["attachments"] for _, stored in calls]
+    assert first is second and third != first and last == []

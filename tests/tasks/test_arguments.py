@@ -145,7 +145,7 @@ class Keyword(str):
 
 @pytest.mark.parametrize("function", [plain, variadic, anything])
 def test_no_cache_keeps_a_keyword_that_the_task_does_not_declare(function) -> None:
-    declared, data = task(function), {Keyword("k" * 2_000_000): 1}
+    declared, data = task(function), {Keyword("k" * 20_000_000): 1}
     reference = weakref.ref(*data)
     with pytest.raises((InvalidPayload, TypeError)):
         declared.enqueue(1, **data)

@@ -125,3 +125,12 @@ def measure(text: str = "") -> None:
     """Take longer for a large argument, as real work does, so that prefetched jobs accumulate."""
     if text:
         time.sleep(0.001)
+
+
+_LARGE_TEXT = "x" * 1_000_000
+
+
+@task
+def return_text(is_large: bool = False) -> str:
+    """Return a result faster than a worker can save it."""
+    return _LARGE_TEXT if is_large else ""
