@@ -6,8 +6,10 @@ An exception in a receiver is logged and does not affect the job.
 from __future__ import annotations
 
 import logging
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -98,6 +100,21 @@ def should_send_signal(signal: Signal, level: int) -> bool:
     would output the message.
     """
     return (has_handler_for_log_level(_LOGGER, level) and _LOGGER.hasHandlers()) or has_receivers(signal)
+
+
+@contextmanager
+def mute_builtin_receivers() -> Iterator[None]:
+    """Drop the records that Django's own receivers of the `django.tasks` signals log on this thread."""
+    thread = threading.get_ident()
+
+    def is_from_other_thread(record: logging.LogRecord) -> bool:
+        return threading.get_ident() != thread
+
+    _LOGGER.addFilter(is_from_other_thread)
+    try:
+        yield
+    finally:
+        _LOGGER.removeFilter(is_from_other_thread)
 
 
 def has_receivers(signal: Signal) -> bool:

@@ -28,10 +28,10 @@ from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger, rer
 from ..models import Job
 from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result
-from ..signals import has_receivers, job_failed, send_signal, should_send_signal
+from ..signals import has_receivers, job_failed, mute_builtin_receivers, send_signal, should_send_signal
 from ..tasks.backends import get_signal_sender
 from ..tasks.registry import find_imported_task
-from ..tracebacks import get_loggable_exception
+from ..tracebacks import FormattedException, get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
 from .results import JobError, task_result_from_job, task_result_from_lease
@@ -109,17 +109,34 @@ def send_terminated_job_signals(terminated: JobEndedByQueue, *, using: str) -> N
     """
     if terminated.state == State.FAILED:
         _send_job_failed_signal(terminated, FailureKind.LEASE_EXPIRED)
-    if not _needs_task_finished_signal(terminated.state):
-        return
+    if _needs_task_finished_signal(terminated.state):
+        # Importing the task may be what killed its worker, and Django's log record needs only the path.
+        _send_task_finished_from_row(terminated, import_task=has_receivers(task_finished), using=using)
+
+
+def send_batch_failure_signals(
+    jobs: Iterable[JobEndedByQueue], error: FormattedException, *, using: str
+) -> None:
+    """Send `task_finished` and `job_failed` for jobs that have failed together with one import error.
+
+    The caller logs the batch, so Django's own receiver logs nothing.
+    """
+    for job in jobs:
+        if has_receivers(task_finished):
+            try:
+                raise _build_substitute_exception(error)
+            except RuntimeError:
+                with mute_builtin_receivers():
+                    _send_task_finished_from_row(job, import_task=False, using=using)
+        _send_job_failed_signal(job, FailureKind.ERROR)
+
+
+def _send_task_finished_from_row(terminated: JobEndedByQueue, *, import_task: bool, using: str) -> None:
     try:
         job = Job.objects.using(using).filter(pk=terminated.job_id, state=terminated.state).first()
         if job is not None:
-            # Importing the task may be what killed its worker, and Django's log record needs only the path.
-            result = task_result_from_job(
-                job,
-                job.failures.using(using).defer("log").order_by(OLDEST_FIRST),
-                import_task=has_receivers(task_finished),
-            )
+            failures = job.failures.using(using).defer("log").order_by(OLDEST_FIRST)
+            result = task_result_from_job(job, failures, import_task=import_task)
             send_signal(task_finished, get_signal_sender(terminated.backend), task_result=result)
     except BaseException as error:  # An unreadable row or a failing import must not stop maintenance.
         reraise_interruption(error, only_in_task=True)
@@ -154,7 +171,11 @@ def _get_exception_for_receivers(outcome: AttemptOutcome) -> BaseException | Non
         return JobInterrupted(outcome.error.message)
     if outcome.kind == FailureKind.CANCELLED:
         return JobCancelled(outcome.lease.job_id)
-    return RuntimeError(f"{outcome.error.exception_class}: {outcome.error.message}")
+    return _build_substitute_exception(outcome.error)
+
+
+def _build_substitute_exception(error: FormattedException) -> RuntimeError:
+    return RuntimeError(f"{error.exception_class}: {error.message}")
 
 
 def _send_job_failed_signal(job: Lease | JobEndedByQueue, kind: FailureKind | None) -> None:

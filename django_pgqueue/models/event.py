@@ -10,13 +10,14 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import EventKind, State
 from .failure import Failure
 
-# Each of these events ends a series of postponements, because the job has started or an operator has retried it.
+# Each of these events ends a series of postponements, because the job has started or was told to run again.
 POSTPONEMENT_END_EVENTS = (
     EventKind.RELEASED,
     EventKind.SNOOZED,
     EventKind.CONFLICT,
     EventKind.LEASE_REVOKED,
     EventKind.RETRIED,
+    EventKind.RUN_NOW,
 )
 
 
@@ -30,7 +31,7 @@ class Event(models.Model):
         generation: The job's generation at the time of the event.
         actor: The worker or user that made the change.
         previous_state: The job's state before an operation, such as a retry or a cancellation, changed the
-            job. Empty for all other events.
+            job. An UNKNOWN_TASK event has one if the job was set aside. Empty for all other events.
         note: Details for people to read. The wording may change, so code must not depend on it.
     """
 

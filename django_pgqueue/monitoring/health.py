@@ -16,6 +16,7 @@ from ..db.routing import format_command
 from ..formatting import format_duration, format_number
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
+from .postponed import PostponedTask
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
 from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_job_count
@@ -279,6 +280,7 @@ NO_WORKER = "no_worker"
 TOO_MANY_QUEUES = "too_many_queues"
 STALLED_LIMIT = "stalled_limit"
 LONG_RUNNING = "long_running"
+UNKNOWN_TASK = "unknown_task"
 FAILURES = "failures"
 DEAD_WORKER = "dead_worker"
 REJECTIONS = "rejections"
@@ -294,6 +296,7 @@ PROBLEM_TITLES = {
     TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
     STALLED_LIMIT: gettext_lazy("Limit is stalled"),
     LONG_RUNNING: gettext_lazy("Long-running job"),
+    UNKNOWN_TASK: gettext_lazy("No matching task"),
     FAILURES: gettext_lazy("Repeated failures"),
     DEAD_WORKER: gettext_lazy("Worker is not responding"),
     REJECTIONS: gettext_lazy("Attempts lost their lease"),
@@ -303,6 +306,7 @@ PROBLEM_TITLES = {
     SCHEDULE_FAILED: gettext_lazy("Scheduled run failed"),
 }
 MAX_LISTED_NAMES = 5
+MAX_LISTED_TASKS = 20
 HOUR = timedelta(hours=1)
 UNHEALTHY_STATUSES = (QueueHealth.UNSERVED, QueueHealth.STUCK, QueueHealth.BEHIND)
 ZERO_DURATION = timedelta(0)
@@ -313,7 +317,12 @@ OLD_SNAPSHOT_TRANSACTIONS = 1_000_000
 
 
 def find_queue_problems(
-    queues: Sequence[QueueOverview], workers: Sequence[WorkerStatus], thresholds: Thresholds, *, using: str
+    queues: Sequence[QueueOverview],
+    workers: Sequence[WorkerStatus],
+    thresholds: Thresholds,
+    postponed: Sequence[PostponedTask] = (),
+    *,
+    using: str,
 ) -> Iterator[Problem]:
     """Yield a problem for each queue whose jobs are delayed or have no worker, longest delay first.
 
@@ -346,7 +355,7 @@ def find_queue_problems(
                 kind=str(queue.health),
                 subject=queue.name,
                 text=text % {"queue": queue.name, "health": queue.health.label, "reason": queue.reason},
-                hint=_suggest_fix_for_queue(queue, using),
+                hint=_suggest_fix_for_queue(queue, postponed, using),
             )
     for queue in queues:
         if rejected := queue.hour.rejected:
@@ -385,6 +394,25 @@ def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timed
         if demand.get(status.name, 0) > status.ready + status.overdue + status.running:
             late.add(status.name)
     return late
+
+
+def find_unknown_task_problems(postponed: Sequence[PostponedTask], *, using: str) -> Iterator[Problem]:
+    """Yield a warning for each task whose jobs wait for a worker with matching code, up to MAX_LISTED_TASKS."""
+    longest: dict[str, PostponedTask] = {}
+    for item in postponed:
+        longest.setdefault(item.task, item)
+    for item in list(longest.values())[:MAX_LISTED_TASKS]:
+        text = _(
+            "Jobs of %(task)s have been postponed for %(time)s, because a worker had no matching task: %(error)s"
+        )
+        yield Problem(
+            severity=Severity.WARNING,
+            kind=UNKNOWN_TASK,
+            subject=item.task,
+            text=text % {"task": item.task, "time": format_duration(item.age), "error": item.error},
+            hint=_suggest_fix_for_unknown_task(item.task, using),
+            job_id=item.job_id,
+        )
 
 
 def find_hung_job_problems(
@@ -617,7 +645,18 @@ def sort_problems_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
-def _suggest_fix_for_queue(queue: QueueOverview, using: str) -> str:
+def _suggest_fix_for_unknown_task(task: str, using: str) -> str:
+    command = format_command(f"pgqueue jobs cancel --task {quote(task)}", using)
+    return _("deploy workers that can run %(task)s, or cancel its jobs: %(command)s") % {
+        "task": task,
+        "command": command,
+    }
+
+
+def _suggest_fix_for_queue(queue: QueueOverview, postponed: Sequence[PostponedTask], using: str) -> str:
+    for item in postponed:
+        if item.queue == queue.name and item.is_next and queue.served_by:
+            return _suggest_fix_for_unknown_task(item.task, using)
     if queue.health == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {

@@ -394,12 +394,19 @@ def get_events_for_claim(records: JobHistoryRecords, generation: int) -> list[Hi
 def get_attempt_end_event(records: JobHistoryRecords, generation: int) -> HistoryEvent | None:
     """Return the event that ended an attempt, or None if none was recorded."""
     for event in get_events_for_claim(records, generation):
+        if _is_set_aside_while_waiting(event):
+            continue
         # An EXPIRED event has an actor only if a worker had claimed the job.
         if event.kind in (*RELEASE_EVENTS, EventKind.LEASE_REVOKED) or (
             event.kind == EventKind.EXPIRED and event.actor
         ):
             return event
     return None
+
+
+def _is_set_aside_while_waiting(event: HistoryEvent) -> bool:
+    """Return whether the event postponed a job that no worker had claimed, and so ended no attempt."""
+    return event.kind == EventKind.UNKNOWN_TASK and event.previous_state in WAITING_STATES
 
 
 def _get_repeated_postponement(records: JobHistoryRecords, generation: int) -> HistoryEvent | None:
@@ -557,7 +564,7 @@ def build_history_entries(
             record.created_at, last_record_at.get(record.generation, record.created_at)
         )
     # Each entry follows its sort key: a time, a rank, and a position among the entries of that rank.
-    entries = [(job.enqueued_at, _Rank.ENQUEUE, 0, _build_enqueue_entry(job))]
+    entries = [(job.enqueued_at, _Rank.ENQUEUE, 0, _build_enqueue_entry(records))]
     sort_time = job.enqueued_at
     if (omitted := claims - len(attempts)) > 0:
         entries.append((sort_time, _Rank.OMITTED_ATTEMPTS, 0, _build_omitted_attempts_entry(omitted)))
@@ -588,10 +595,15 @@ def build_history_entries(
     return tuple(item for *_key, item in sorted(entries, key=lambda entry: entry[:3]))
 
 
-def _build_enqueue_entry(job: HistoryJob) -> HistoryEntry:
+def _build_enqueue_entry(records: JobHistoryRecords) -> HistoryEntry:
+    job = records.job
     delay = job.run_after - job.enqueued_at
-    # Unblocking a job and retrying it both overwrite run_after.
-    may_be_overwritten = job.has_needs or (job.limit_key is not None and job.state == State.READY)
+    # Unblocking a job, setting it aside and retrying it all overwrite run_after.
+    may_be_overwritten = (
+        job.has_needs
+        or (job.limit_key is not None and job.state == State.READY)
+        or any(map(_is_set_aside_while_waiting, records.events))
+    )
     is_delayed = delay > timedelta(seconds=1) and not job.generation and not may_be_overwritten
     return HistoryEntry(
         at=job.enqueued_at,
@@ -692,9 +704,10 @@ def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> Histo
         "generation": event.generation,
     }
     if last_postponed is not None and event.kind == EventKind.UNKNOWN_TASK:
+        first = event.generation + 1 if _is_set_aside_while_waiting(event) else event.generation
         title = _("Postponed %(count)s times, generations %(first)s to %(last)s") % {
-            "count": format_number(last_postponed - event.generation + 1),
-            "first": event.generation,
+            "count": format_number(last_postponed - first + 1),
+            "first": first,
             "last": last_postponed,
         }
     return HistoryEntry(

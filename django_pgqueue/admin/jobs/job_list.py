@@ -311,7 +311,7 @@ def build_last_error_expression() -> Case:
 def build_postponement_error_expression() -> Case:
     """Return an expression for the error of a job that is waiting for a worker with a matching task, or NULL."""
     error = select_postponement(Left("note", MAX_LINE_CHARS))
-    return Case(When(state__in=WAITING_STATES, generation__gt=0, then=error))
+    return Case(When(state__in=WAITING_STATES, then=error))
 
 
 @admin.display(description=gettext_lazy("task"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -52,12 +53,14 @@ class BatchModeExitCheck:
         selector: QueueSelector,
         limits: LimitUnblocker,
         unknown_tasks: UnimportableTaskTracker,
+        sweep_unknown_tasks: Callable[[], int],
         stopping: threading.Event,
     ) -> None:
         self._using = using
         self._selector = selector
         self._limits = limits
         self._unknown_tasks = unknown_tasks
+        self._sweep_unknown_tasks = sweep_unknown_tasks
         self._stopping = stopping
         self._scheduler: Scheduler | None = Scheduler(using=using)
         self._promoter = JobPromoter(
@@ -76,6 +79,9 @@ class BatchModeExitCheck:
         The worker also stops if it has been unable to claim the due jobs for `LOCKED_JOBS_WAIT_SECONDS`.
         """
         if self._run_due_schedules() or self._promoter.run_once() or self._workflow_scanner.scan_all():
+            return
+        if self._sweep_unknown_tasks():
+            self._locked_since = None
             return
         # If a job is due, the next claim must not skip it because of the cursor.
         self._selector.request_queue_lookup()

@@ -1,0 +1,71 @@
+"""Find the tasks whose jobs are postponed because workers have no matching task, for `monitoring.overview`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+
+from django.db.models import DurationField, ExpressionWrapper, F, OuterRef, Subquery
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Left, Now
+
+from ..constants import State
+from ..models import Job
+from ..models.event import select_postponement
+from ..models.querysets import Negated
+from .status import MAX_SCANNED_ROWS
+
+MAX_ERROR_CHARS = 300
+
+# The oldest and the newest waiting job of each task and queue that has had an UNKNOWN_TASK event, among the jobs of
+# the newest events and the first scheduled jobs. Workers keep postponing a few jobs of an unknown task for a short
+# time, so those are near the start of pgqueue_job_scheduled even if the others were set aside long ago.
+SAMPLED_JOB_IDS = f"""
+    SELECT unnest(ARRAY[min(j.id), max(j.id)]) FROM django_pgqueue_job AS j
+    WHERE j.state IN ('scheduled', 'blocked', 'ready') AND j.id = ANY (ARRAY(
+        SELECT job_id FROM (SELECT job_id, kind FROM django_pgqueue_event ORDER BY id DESC LIMIT {MAX_SCANNED_ROWS})
+            AS newest WHERE kind = 'unknown_task'
+        UNION ALL
+        SELECT job_id FROM django_pgqueue_event WHERE kind = 'unknown_task' AND job_id = ANY (ARRAY(
+            SELECT id FROM django_pgqueue_job WHERE state = 'scheduled'
+            ORDER BY run_after, id LIMIT {MAX_SCANNED_ROWS}))))
+    GROUP BY j.task, j.queue
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PostponedTask:
+    """A task whose jobs in one queue wait for a worker with matching code.
+
+    Attributes:
+        job_id: One of the jobs.
+        error: Why a worker could not run that job.
+        age: How long that job has been postponed.
+        is_next: Whether the queue's next ready job has this task too.
+    """
+
+    task: str
+    queue: str
+    job_id: int
+    error: str
+    age: timedelta
+    is_next: bool
+
+
+def fetch_postponed_tasks(*, using: str) -> list[PostponedTask]:
+    """Return the tasks with postponed jobs, longest wait first. This reads a bounded number of rows."""
+    age = ExpressionWrapper(Now() - F("created_at"), output_field=DurationField())
+    ready = Job.objects.filter(state=State.READY, queue=OuterRef("queue")).order_by(Negated("priority"), "pk")
+    rows = (
+        Job.objects.using(using)
+        .filter(pk__in=RawSQL(SAMPLED_JOB_IDS, []))
+        .values_list("task", "queue", "pk", select_postponement(Left("note", MAX_ERROR_CHARS)))
+        .annotate(age=select_postponement(age), next_task=Subquery(ready.values("task")[:1]))
+    )
+    found: dict[tuple[str, str], PostponedTask] = {}
+    for task, queue, job_id, error, waited, next_task in sorted(rows):
+        if waited is not None and (task, queue) not in found:
+            found[task, queue] = PostponedTask(
+                task=task, queue=queue, job_id=job_id, error=error, age=waited, is_next=next_task == task
+            )
+    return sorted(found.values(), key=lambda item: item.age, reverse=True)
