@@ -32,6 +32,13 @@ groups:
           severity: warning
         annotations:
           summary: A job has been running for too long and may be hung.
+      - alert: UnknownTask
+        expr: max by (database) (pgqueue_problems_by_kind{kind="unknown_task"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Jobs are postponed, because a worker has no matching task.
       - alert: ScheduleOverdue
         expr: max by (database) (pgqueue_problems_by_kind{kind="schedule_overdue"}) > 0
         for: 2m

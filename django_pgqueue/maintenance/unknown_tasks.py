@@ -43,7 +43,7 @@ JOB_ID_PLACEHOLDER = "\0"
 _OTHER_WORKERS = """
     SELECT FROM django_pgqueue_worker AS w
     WHERE w.id <> %(worker)s AND NOT w.draining AND w.seen_at > statement_timestamp() - %(dead_after)s::interval
-      AND (%(task)s = ANY (w.unknown_tasks)) IS NOT TRUE
+      AND %(task)s <> ALL (w.unknown_tasks)
 """
 _OTHER_WORKER_MAY_HAVE_TASK = f"""EXISTS (
     {_OTHER_WORKERS} AND j.queue <> ALL (w.excluded)
@@ -179,9 +179,8 @@ class UnknownTaskJobs:
 
     def save_unknown_tasks(self, tasks: Collection[str]) -> None:
         """Tell the other workers which tasks this worker cannot import."""
-        paths = sorted(tasks)
         with atomic_with_short_lock_timeout(self.using):
-            Worker.objects.using(self.using).filter(pk=self.worker).update(unknown_tasks=paths or None)
+            Worker.objects.using(self.using).filter(pk=self.worker).update(unknown_tasks=sorted(tasks))
 
     def find_set_aside_tasks(self) -> list[str]:
         """Return the tasks that may have jobs set aside."""

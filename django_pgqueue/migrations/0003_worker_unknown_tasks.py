@@ -1,6 +1,6 @@
 """Record the tasks that each worker cannot import."""
 
-from django.db import migrations
+from django.db import migrations, models
 
 import django_pgqueue.models.fields
 from django_pgqueue.migrations._operations import PostgresSQL
@@ -15,7 +15,7 @@ class Migration(migrations.Migration):
             model_name="worker",
             name="unknown_tasks",
             field=django_pgqueue.models.fields.TextArrayField(
-                blank=True, null=True, verbose_name="unknown tasks"
+                blank=True, db_default=models.Value("{}"), default=list, verbose_name="unknown tasks"
             ),
         ),
     ]

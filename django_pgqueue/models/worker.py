@@ -23,7 +23,7 @@ class Worker(models.Model):
         memory_mb: The memory of the worker and the children of its process pool. Shared pages count once.
         child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
         max_memory_mb: The worker's `--max-memory`, which a process pool applies to each child.
-        unknown_tasks: The tasks with waiting jobs that the worker has failed to import, or None.
+        unknown_tasks: The tasks with waiting jobs that the worker has failed to import.
     """
 
     id = models.CharField(_("id"), max_length=200, primary_key=True)
@@ -47,7 +47,7 @@ class Worker(models.Model):
     # The worker checks for a drain request each time it updates this row.
     drain_requested_at = models.DateTimeField(_("drain requested at"), null=True, blank=True)
     drain_requested_by = models.TextField(_("drain requested by"), blank=True, default="", db_default="")
-    unknown_tasks = TextArrayField(_("unknown tasks"), null=True, blank=True)
+    unknown_tasks = TextArrayField(_("unknown tasks"), default=list, db_default=Value("{}"), blank=True)
 
     class Meta:
         required_db_vendor = "postgresql"

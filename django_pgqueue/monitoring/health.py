@@ -402,14 +402,12 @@ def find_unknown_task_problems(postponed: Sequence[PostponedTask], *, using: str
     for item in postponed:
         longest.setdefault(item.task, item)
     for item in list(longest.values())[:MAX_LISTED_TASKS]:
-        text = _(
-            "Jobs of %(task)s have been postponed for %(time)s, because a worker had no matching task: %(error)s"
-        )
+        text = _("Jobs of %(task)s have been postponed for %(time)s, because a worker had no matching task")
         yield Problem(
             severity=Severity.WARNING,
             kind=UNKNOWN_TASK,
             subject=item.task,
-            text=text % {"task": item.task, "time": format_duration(item.age), "error": item.error},
+            text=text % {"task": item.task, "time": format_duration(item.age)},
             hint=_suggest_fix_for_unknown_task(item.task, using),
             job_id=item.job_id,
         )

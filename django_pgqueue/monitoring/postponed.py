@@ -7,15 +7,13 @@ from datetime import timedelta
 
 from django.db.models import DurationField, ExpressionWrapper, F, OuterRef, Subquery
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Left, Now
+from django.db.models.functions import Now
 
 from ..constants import State
 from ..models import Job
 from ..models.event import select_postponement
 from ..models.querysets import Negated
 from .status import MAX_SCANNED_ROWS
-
-MAX_ERROR_CHARS = 300
 
 # The oldest and the newest waiting job of each task and queue that has had an UNKNOWN_TASK event, among the jobs of
 # the newest events and the first scheduled jobs. Workers keep postponing a few jobs of an unknown task for a short
@@ -39,7 +37,6 @@ class PostponedTask:
 
     Attributes:
         job_id: One of the jobs.
-        error: Why a worker could not run that job.
         age: How long that job has been postponed.
         is_next: Whether the queue's next ready job has this task too.
     """
@@ -47,7 +44,6 @@ class PostponedTask:
     task: str
     queue: str
     job_id: int
-    error: str
     age: timedelta
     is_next: bool
 
@@ -59,13 +55,13 @@ def fetch_postponed_tasks(*, using: str) -> list[PostponedTask]:
     rows = (
         Job.objects.using(using)
         .filter(pk__in=RawSQL(SAMPLED_JOB_IDS, []))
-        .values_list("task", "queue", "pk", select_postponement(Left("note", MAX_ERROR_CHARS)))
+        .values_list("task", "queue", "pk")
         .annotate(age=select_postponement(age), next_task=Subquery(ready.values("task")[:1]))
     )
     found: dict[tuple[str, str], PostponedTask] = {}
-    for task, queue, job_id, error, waited, next_task in sorted(rows):
+    for task, queue, job_id, waited, next_task in sorted(rows):
         if waited is not None and (task, queue) not in found:
             found[task, queue] = PostponedTask(
-                task=task, queue=queue, job_id=job_id, error=error, age=waited, is_next=next_task == task
+                task=task, queue=queue, job_id=job_id, age=waited, is_next=next_task == task
             )
     return sorted(found.values(), key=lambda item: item.age, reverse=True)

@@ -229,3 +229,14 @@ def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(sit
     )
     site.run("operations.cancel(id).changed", id=site.jobs(key)[0].id)
     assert site.wait_for_result(key)[0] == "REVOKED"
+
+
+def test_backlog_of_removed_task_fails_together_and_celery_is_told(new_site: Callable[..., Site]) -> None:
+    site = new_site('TASKS["default"].setdefault("OPTIONS", {})["UNKNOWN_TASK_GRACE"] = 1')
+    *_, last = site.run("[app.send_task('mysite.tasks.removed').id for _ in range(60)]")
+
+    site.start_worker("--concurrency=1")
+
+    assert site.wait_for_result(last)[0] == "FAILURE"
+    assert site.run("type(app.AsyncResult(id).result).__name__", id=last) == "NotRegistered"
+    assert site.jobs(last)[0].generation == 1

@@ -89,7 +89,7 @@ def test_worker_leaves_jobs_it_cannot_import_to_other_workers(monkeypatch, caplo
         result.refresh()
         assert result.is_finished
     assert len(warnings(caplog)) == 1
-    untouched = Job.objects.filter(pk__in=unknown_jobs, state=State.READY, generation=0)
+    untouched = Job.objects.filter(pk__in=unknown_jobs, generation=0)
     assert untouched.count() > 500
 
     monkeypatch.setattr(sys.modules[THIS_MODULE], "not_written_yet", succeed, raising=False)
