@@ -27,7 +27,7 @@ def add_postponed_job() -> Job:
 
 def get_status() -> str:
     call_command("pgqueue", "status", stdout=(output := StringIO()))
-    return output.getvalue()
+    return " ".join(output.getvalue().split())
 
 
 def test_backlog_of_unknown_task_is_not_blamed_on_number_of_workers() -> None:

@@ -232,7 +232,11 @@ def test_unknown_task_is_never_imported_and_waits_for_a_worker_that_knows_it(sit
 
 
 def test_backlog_of_removed_task_fails_together_and_celery_is_told(new_site: Callable[..., Site]) -> None:
-    site = new_site('TASKS["default"].setdefault("OPTIONS", {})["UNKNOWN_TASK_GRACE"] = 1')
+    site = new_site("""
+        from datetime import timedelta
+
+        TASKS["default"]["OPTIONS"]["UNKNOWN_TASK_GRACE"] = timedelta(seconds=1)
+    """)
     *_, last = site.run("[app.send_task('mysite.tasks.removed').id for _ in range(60)]")
 
     site.start_worker("--concurrency=1")

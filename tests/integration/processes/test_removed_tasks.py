@@ -35,7 +35,7 @@ def placeholder(*args: object) -> None:
     """Stands for a task of the workers, which this process does not have."""
 
 
-@task(unique_key="only", limit=Limit(concurrency=1))
+@task(unique_key="only", limit=Limit("reports", concurrency=1))
 def limited() -> None: ...
 
 
@@ -151,7 +151,9 @@ def test_batch_workers_set_aside_and_bring_back_backlog(harness: ProcessHarness,
     assert deploy("without", "--batch", wait=False).wait(TIMEOUT_SECONDS) == 0
     assert harness.states() == {"scheduled": BACKLOG}
     assert deploy("with", "--batch", wait=False).wait(TIMEOUT_SECONDS) == 0
-    assert harness.states() == {"done": BACKLOG}
+    # The first worker's slots have postponed the jobs that they tried, which may not be due yet.
+    assert not Job.objects.exclude(state="done").filter(generation=0).exists()
+    assert not Failure.objects.exists()
 
 
 def test_trying_unknown_task_does_not_keep_idle_worker_alive(harness: ProcessHarness, deploy: Deploy) -> None:
