@@ -408,7 +408,7 @@ def find_unknown_task_problems(postponed: Sequence[PostponedTask], *, using: str
             kind=UNKNOWN_TASK,
             subject=item.task,
             text=text % {"task": item.task, "time": format_duration(item.age)},
-            hint=_suggest_fix_for_unknown_task(item.task, using),
+            hint=_suggest_fix_for_unknown_task(item, using),
             job_id=item.job_id,
         )
 
@@ -643,18 +643,18 @@ def sort_problems_by_severity(problems: Iterator[Problem]) -> tuple[Problem, ...
     return tuple(sorted(problems, key=lambda problem: problem.severity != Severity.CRITICAL))
 
 
-def _suggest_fix_for_unknown_task(task: str, using: str) -> str:
-    command = format_command(f"pgqueue jobs cancel --task {quote(task)}", using)
-    return _("deploy workers that can run %(task)s, or cancel its jobs: %(command)s") % {
-        "task": task,
+def _suggest_fix_for_unknown_task(item: PostponedTask, using: str) -> str:
+    command = format_command(f"pgqueue jobs explain {item.job_id}", using)
+    return _("deploy workers that can run %(task)s. To see the error: %(command)s") % {
+        "task": item.task,
         "command": command,
     }
 
 
 def _suggest_fix_for_queue(queue: QueueOverview, postponed: Sequence[PostponedTask], using: str) -> str:
     for item in postponed:
-        if item.queue == queue.name and item.is_next and queue.served_by:
-            return _suggest_fix_for_unknown_task(item.task, using)
+        if item.queue == queue.name and item.is_in_front and queue.served_by:
+            return _suggest_fix_for_unknown_task(item, using)
     if queue.health == QueueHealth.BEHIND:
         return _("start more workers, or give them a higher --concurrency")
     return _("start a worker: %(command)s") % {

@@ -10,7 +10,7 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 
 from ..constants import State
-from ..models import Job
+from ..models import Job, Worker
 from ..models.event import select_postponement
 from ..models.querysets import Negated
 from .status import MAX_SCANNED_ROWS
@@ -38,14 +38,14 @@ class PostponedTask:
     Attributes:
         job_id: One of the jobs.
         age: How long that job has been postponed.
-        is_next: Whether the queue's next ready job has this task too.
+        is_in_front: Whether a worker cannot import the task, and the queue's next ready job has it too.
     """
 
     task: str
     queue: str
     job_id: int
     age: timedelta
-    is_next: bool
+    is_in_front: bool
 
 
 def fetch_postponed_tasks(*, using: str) -> list[PostponedTask]:
@@ -58,10 +58,16 @@ def fetch_postponed_tasks(*, using: str) -> list[PostponedTask]:
         .values_list("task", "queue", "pk")
         .annotate(age=select_postponement(age), next_task=Subquery(ready.values("task")[:1]))
     )
+    listed = Worker.objects.using(using).exclude(unknown_tasks=[]).values_list("unknown_tasks", flat=True)
+    unimportable = {task for tasks in listed for task in tasks} if rows else set()
     found: dict[tuple[str, str], PostponedTask] = {}
     for task, queue, job_id, waited, next_task in sorted(rows):
         if waited is not None and (task, queue) not in found:
             found[task, queue] = PostponedTask(
-                task=task, queue=queue, job_id=job_id, age=waited, is_next=next_task == task
+                task=task,
+                queue=queue,
+                job_id=job_id,
+                age=waited,
+                is_in_front=next_task == task and task in unimportable,
             )
     return sorted(found.values(), key=lambda item: item.age, reverse=True)

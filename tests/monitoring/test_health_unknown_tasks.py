@@ -31,19 +31,22 @@ def get_status() -> str:
 
 
 def test_backlog_of_unknown_task_is_not_blamed_on_number_of_workers() -> None:
-    add_worker()
+    add_worker(unknown_tasks=[TASK])
     add_job(task=TASK, ago=timedelta(minutes=2))
-    add_postponed_job()
+    job = add_postponed_job()
     assert problem_kinds() == ["behind", "unknown_task"]
     status = get_status()
     assert f"Jobs of {TASK} have been postponed" in status
-    assert f"pgqueue jobs cancel --task {TASK}" in status
+    assert f"pgqueue jobs explain {job.pk}" in status
     assert "start more workers" not in status
 
 
-def test_backlog_of_other_task_still_asks_for_workers() -> None:
-    add_worker()
-    add_job(ago=timedelta(minutes=2))
+@pytest.mark.parametrize(
+    ("ready", "unknown"), [("shop.tasks.other", [TASK]), (TASK, [])], ids=["other task", "wrong arguments"]
+)
+def test_backlog_that_workers_can_run_still_asks_for_workers(ready: str, unknown: list[str]) -> None:
+    add_worker(unknown_tasks=unknown)
+    add_job(task=ready, ago=timedelta(minutes=2))
     add_postponed_job()
     assert "start more workers" in get_status()
 
