@@ -35,7 +35,7 @@ def placeholder(*args: object) -> None:
     """Stands for a task of the workers, which this process does not have."""
 
 
-@task(unique_key="only", limit=Limit("reports", concurrency=1))
+@task(unique_key="only", limit=Limit("removed-task", concurrency=1))
 def limited() -> None: ...
 
 
