@@ -10,6 +10,7 @@ child's failures on to the other children.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -27,6 +28,8 @@ MAX_NO_CONNECTION_RELEASES = 20
 WAIT_SECONDS = 3.0
 # A server that is nearly full accepts some connections, so one success does not end the precaution.
 PRECAUTION_SECONDS = 60.0
+# How often a failure that continues is reported again, so that new children learn of it.
+REPORT_SECONDS = 10.0
 
 
 class ConnectFailure(NamedTuple):
@@ -41,7 +44,7 @@ class NoConnection(Exception):
 
 
 class ConnectFailures:
-    """The recent failures to connect. `on_new` is called with each that a slot of this process is the first to see."""
+    """The recent failures to connect. `on_new` is called with those that the other processes may not know."""
 
     def __init__(self, *, on_new: Callable[[ConnectFailure], object], keeps_connections: bool) -> None:
         self._on_new = on_new
@@ -54,9 +57,9 @@ class ConnectFailures:
 
     def record(self, failure: ConnectFailure) -> None:
         """Remember a failure of one of this process's slots."""
-        if failure not in self._failed_at:
+        if time.monotonic() - self._failed_at.get(failure, -math.inf) > REPORT_SECONDS:
             self._on_new(failure)
-        self.add(failure)
+            self.add(failure)
 
     def require_connections(self, job: ClaimedJob) -> None:
         """Before a job's last attempt, connect to each database that has failed. Raise NoConnection if one still does.
@@ -78,12 +81,11 @@ class ConnectFailures:
                 self._failed_at.pop(failure, None)
 
     def _connect(self, job: ClaimedJob, failure: ConnectFailure, *, seconds: float, is_needed: bool) -> None:
-        job.start_import(
-            AttemptOptions()
-        )  # The wait counts neither as a timeout nor as an unresponsive child.
+        # In this phase, the wait counts neither as a timeout nor as an unresponsive child.
+        job.start_import(AttemptOptions())
         deadline = time.monotonic() + seconds
         while error := _try_to_connect(failure.alias, keep=is_needed or self._keeps_connections):
-            self.add(failure)
+            self.record(failure)
             is_futile = is_login_refused(error) or job.stop_reason is not None or time.monotonic() >= deadline
             if is_futile or job.stopping.wait(RECONNECT_INTERVAL_SECONDS):
                 raise NoConnection from error

@@ -78,6 +78,12 @@ def query(alias: str = "default", statements: int = 1) -> None:
 
 
 @task()
+def query_both() -> None:
+    query.func("default")
+    query.func("other")
+
+
+@task()
 async def aconnect() -> None:
     await sync_to_async(connect.func)()
 

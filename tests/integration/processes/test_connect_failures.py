@@ -165,6 +165,14 @@ class TestExhaustedPooler:
         assert_one_job_per_slot_is_lost(harness)
 
     @pools
+    def test_earlier_statement_on_another_database_uses_an_attempt(self, harness, pooler, pool):
+        self.start_worker(harness, pool, pooler)
+        with self.exhaust(pooler):
+            job = harness.enqueue(f"{TASKS}.query_both")
+            harness.wait(lambda: harness.failures(job) or harness.events(job), harness.logs)
+        assert harness.wait_state(job, "done")["attempts"] == 2
+
+    @pools
     def test_later_statement_uses_an_attempt(self, harness, pooler, pool):
         self.start_worker(harness, pool, pooler)
         job = harness.enqueue(f"{TASKS}.query", "other", 2)
