@@ -2,8 +2,8 @@
 
 An expired lease normally frees a job, but a reclaim skips a locked row, and the next attempt waits for any other lock
 that the previous one holds. PostgreSQL cannot tell a suspended client from a task that is slow between two queries, so
-no idle timeout is safe. The workers table can: a worker is *silent* once its last heartbeat is older than its longest
-lease.
+no idle timeout is safe. The workers table can: a worker is *silent* once its last heartbeat is older than its
+`max_silence`, which is at least its longest lease.
 
 Silence alone proves nothing, because an outage or a lock on that table silences healthy workers too. The observer
 therefore writes the silent worker's row itself, once a second. If that succeeds CHECKS_BEFORE_TERMINATION times in a
@@ -36,7 +36,7 @@ CHECK_SECONDS = 1.0
 # After an outage or a lock, a healthy worker writes its row within about two seconds.
 CHECKS_BEFORE_TERMINATION = 7
 
-_SILENT_AT = F("seen_at") + F("longest_lease")
+_SILENT_AT = F("seen_at") + F("max_silence")
 
 # The sessions of the given workers that may hold locks. A session's name has the random suffix of its worker's ID, also
 # behind PgBouncer. The last column is how long both the session and the worker's loop have sent no statement, so it
@@ -91,13 +91,13 @@ class StalledWorkerTerminator:
         )
 
     def _find_silent_workers(self) -> dict[str, timedelta]:
-        """Return the longest lease of each silent worker, by its ID."""
-        others = Worker.objects.using(self._using).exclude(pk=self._worker).exclude(longest_lease=None)
+        """Return the `max_silence` of each silent worker, by its ID."""
+        others = Worker.objects.using(self._using).exclude(pk=self._worker).exclude(max_silence=None)
         with atomic_with_short_lock_timeout(self._using):
-            rows = list(others.values_list("pk", "longest_lease", Now() - F("seen_at")))
-        remaining = [(lease - unseen_for).total_seconds() for _, lease, unseen_for in rows]
+            rows = list(others.values_list("pk", "max_silence", Now() - F("seen_at")))
+        remaining = [(limit - unseen_for).total_seconds() for _, limit, unseen_for in rows]
         self._seconds_until_silence = min([seconds for seconds in remaining if seconds >= 0], default=None)
-        return {worker: lease for worker, lease, unseen_for in rows if unseen_for > lease}
+        return {worker: limit for worker, limit, unseen_for in rows if unseen_for > limit}
 
     def _fetch_locking_sessions(self, workers: Sequence[str]) -> list[tuple[str, int, timedelta | None]]:
         if not workers:
@@ -105,19 +105,20 @@ class StalledWorkerTerminator:
         with _use_login_role(self._using):
             return fetch_all(SELECT_LOCKING_SESSIONS, [workers], self._using)
 
-    def _terminate_sessions(self, worker: str, lease: timedelta) -> None:
-        # The children of a suspended parent keep working, and can still commit.
-        pids = [
-            pid
-            for _, pid, quiet_for in self._fetch_locking_sessions([worker])
-            if quiet_for is None or quiet_for > lease
-        ]
-        if terminated := [pid for pid in pids if self._terminate_session(worker, pid)]:
+    def _terminate_sessions(self, worker: str, max_silence: timedelta) -> None:
+        terminated = []
+        for _, pid, quiet_for in self._fetch_locking_sessions([worker]):
+            if quiet_for is None:
+                self._log_missing_privilege(worker, pid, "its activity is hidden from this role")
+            # A session that has sent a statement since then has not stalled, even if its heartbeat has.
+            elif quiet_for > max_silence and self._terminate_session(worker, pid):
+                terminated.append(pid)
+        if terminated:
             logger.warning(
                 "Worker %s has sent no heartbeat for over %g s. Released its locks by ending its database "
                 "sessions (PID %s).",
                 escape_unprintable(worker),
-                lease.total_seconds(),
+                max_silence.total_seconds(),
                 ", ".join(map(str, terminated)),
                 extra=log_extra("stalled_worker"),
             )
@@ -128,17 +129,20 @@ class StalledWorkerTerminator:
             with _use_login_role(self._using):
                 return bool(fetch_all("SELECT pg_terminate_backend(%s)", [pid], self._using)[0][0])
         except ProgrammingError as error:
-            if pid not in self._protected_pids:
-                self._protected_pids.add(pid)
-                logger.error(
-                    "Worker %s has stalled while holding locks, and its database session (PID %s) could not be "
-                    "ended: %s. Give all workers the same database role, or grant them pg_signal_backend.",
-                    escape_unprintable(worker),
-                    pid,
-                    first_line_of_error(error),
-                    extra=log_extra("stalled_worker"),
-                )
+            self._log_missing_privilege(worker, pid, first_line_of_error(error))
             return False
+
+    def _log_missing_privilege(self, worker: str, pid: int, reason: str) -> None:
+        if pid not in self._protected_pids:
+            self._protected_pids.add(pid)
+            logger.error(
+                "Worker %s has stalled while holding locks, and its database session (PID %s) could not be "
+                "ended: %s. Give all workers the same database role.",
+                escape_unprintable(worker),
+                pid,
+                reason,
+                extra=log_extra("stalled_worker"),
+            )
 
     def _record_events(self, worker: str) -> None:
         """Add the rollback to the history of the stalled worker's jobs that are not reclaimed yet."""

@@ -17,8 +17,8 @@ class Migration(migrations.Migration):
         ),
         migrations.AddField(
             model_name="worker",
-            name="longest_lease",
-            field=models.DurationField(blank=True, null=True, verbose_name="longest lease"),
+            name="max_silence",
+            field=models.DurationField(blank=True, null=True, verbose_name="maximum silence"),
         ),
         migrations.AlterField(
             model_name="event",

@@ -17,7 +17,7 @@ class Worker(models.Model):
 
     Attributes:
         lease: The worker's own lease duration, several heartbeats long.
-        longest_lease: The longest of that lease and those of the worker's current jobs.
+        max_silence: The time without a heartbeat after which other workers may end the worker's transactions.
         running: The jobs that occupy a slot.
         prefetched: The claimed jobs that wait for a slot.
         memory_mb: The memory of the worker and the children of its process pool. Shared pages count once.
@@ -35,7 +35,7 @@ class Worker(models.Model):
     started_at = models.DateTimeField(_("started at"), db_default=Now())
     seen_at = models.DateTimeField(_("last seen at"), db_default=Now())
     lease = models.DurationField(_("lease"), null=True, blank=True)
-    longest_lease = models.DurationField(_("longest lease"), null=True, blank=True)
+    max_silence = models.DurationField(_("maximum silence"), null=True, blank=True)
     running = models.IntegerField(_("running"), default=0, db_default=0)
     prefetched = models.IntegerField(_("prefetched"), default=0, db_default=0)
     pool = models.TextField(_("pool"), blank=True, default="", db_default="")

@@ -182,10 +182,12 @@ def test_worker_with_another_role_names_the_missing_privilege(isolated_harness):
     worker, job = start_job(harness, "complete", settings={"database": {"USER": "one"}})
     with suspend_worker(harness, worker):
         observer = start_observer(harness, settings={"database": {"USER": "two"}})
-        observer.wait_for_output("grant them pg_signal_backend")
+        observer.wait_for_output("Give all workers the same database role")
         harness.sql("GRANT pg_signal_backend TO two")
+        wait_beyond_patience(harness, job)  # The role cannot see whether the session is still working.
+        harness.sql("GRANT one TO two")
         assert harness.wait_state(job, "done")["generation"] == 2
-    assert observer.output.count("grant them pg_signal_backend") == 1
+    assert observer.output.count("Give all workers the same database role") == 1
 
 
 # A stalled child.
@@ -250,6 +252,22 @@ def test_stall_within_a_longer_lease_is_tolerated(harness, task, flags, pool):
     start_observer(harness)
     with suspend_worker(harness, worker):
         wait_beyond_patience(harness, job)
+    assert_first_attempt_succeeds(harness, job)
+
+
+@nightly
+def test_stall_just_before_a_heartbeat_is_tolerated_behind_pgbouncer(harness, pgbouncer):
+    """Only the heartbeat shows when this stall began, and it is almost an interval older than the stall."""
+    worker, job = start_job(harness, "complete", flags=("--lease", "30"), env=pgbouncer)
+    start_observer(harness, env=pgbouncer)
+    harness.wait(
+        lambda: harness.count(
+            "django_pgqueue_worker", "id LIKE 'owner%%' AND seen_at < now() - interval '9s'"
+        ),
+        "an old heartbeat",
+    )
+    with suspend_worker(harness, worker):
+        harness.assert_remains_true(lambda: not harness.events(job), 24, "the transaction is kept")
     assert_first_attempt_succeeds(harness, job)
 
 
