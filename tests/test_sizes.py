@@ -92,6 +92,26 @@ def test_workflow_that_repeats_a_part_is_refused_before_it_is_expanded() -> None
         chain(*[part] * 1000)
 
 
+@pytest.mark.parametrize(
+    "make_part",
+    [
+        lambda number: echo.s(f"{number:1000}"),
+        lambda number: echo.s(value={"rows": [[number + 1000] * 50]}),
+        lambda number: chain(echo.s(f"{number:1000}"), echo.s(1)),
+    ],
+)
+def test_generator_of_large_steps_is_refused_before_it_ends(monkeypatch, make_part):
+    monkeypatch.setattr("django_pgqueue.tasks.batches.MAX_HELD_BYTES", 100_000)
+    with pytest.raises(InvalidPayload, match="arguments of all the jobs"):
+        group(map(make_part, range(1000)))
+
+
+def test_argument_that_steps_share_is_in_memory_once(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.tasks.batches.MAX_HELD_BYTES", 100_000)
+    shared = [1] * 1000
+    assert len(group(echo.s(shared) for _ in range(20)).enqueue()) == 20
+
+
 def test_endless_calls_with_a_unique_key_enqueue_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_pgqueue.backend.MAX_HELD_JOBS", 3000)
     keyed = echo.using(unique_key="{value}")

@@ -16,6 +16,10 @@ T = TypeVar("T")
 
 MAX_HELD_JOBS = 1_000_000
 MAX_HELD_BYTES = 512 * 1024**2
+_CONTAINERS = (dict, list, tuple, set)
+_MAX_UNTRACKED_BYTES = (
+    100  # Remembering the ID of a smaller value would take about as much memory as the value.
+)
 
 
 def limit_count(items: Iterable[T], maximum: int, description: str) -> Iterator[T]:
@@ -34,13 +38,32 @@ class HeldPayloads:
 
     def __init__(self) -> None:
         self._size = 0
+        self._counted_ids: set[int] = set()
 
     def add(self, payload: str) -> str:
         """Count and return a payload. Raise InvalidPayload if the total exceeds MAX_HELD_BYTES."""
-        self._size += sys.getsizeof(payload)
+        self._add_bytes(sys.getsizeof(payload))
+        return payload
+
+    def add_arguments(self, values: Iterable[object]) -> None:
+        """Like `add()`, for arguments that are not encoded yet. The caller must keep them, because IDs are reused."""
+        stack, size = [*values], 0
+        while stack:
+            value = stack.pop()
+            value_size = sys.getsizeof(value)
+            if value_size > _MAX_UNTRACKED_BYTES or isinstance(value, _CONTAINERS):
+                if id(value) in self._counted_ids:
+                    continue
+                self._counted_ids.add(id(value))
+            size += value_size
+            if isinstance(value, _CONTAINERS):
+                stack += value.values() if isinstance(value, dict) else value
+        self._add_bytes(size)
+
+    def _add_bytes(self, size: int) -> None:
+        self._size += size
         if self._size > MAX_HELD_BYTES:
             raise InvalidPayload(
                 f"the arguments of all the jobs take more than {MAX_HELD_BYTES} bytes of memory; store the data"
                 " elsewhere and pass its ID, or enqueue fewer jobs at a time"
             )
-        return payload
