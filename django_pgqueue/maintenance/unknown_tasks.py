@@ -42,8 +42,8 @@ JOB_ID_PLACEHOLDER = "\0"
 
 _OTHER_WORKERS = """
     SELECT FROM django_pgqueue_worker AS w
-    WHERE w.id <> %(worker)s AND NOT w.draining AND w.seen_at > statement_timestamp() - %(dead_after)s::interval
-      AND %(task)s <> ALL (w.unknown_tasks)
+    WHERE w.id <> %(worker)s AND NOT w.draining AND %(task)s <> ALL (w.unknown_tasks)
+      AND w.seen_at > statement_timestamp() - GREATEST(%(dead_after)s::interval, w.lease)
 """
 _OTHER_WORKER_MAY_HAVE_TASK = f"""EXISTS (
     {_OTHER_WORKERS} AND j.queue <> ALL (w.excluded)
@@ -55,15 +55,20 @@ _HAS_NO_WORKER = f"""NOT {_OTHER_WORKER_MAY_HAVE_TASK} AND NOT EXISTS (
     SELECT FROM django_pgqueue_queue AS q WHERE q.name IN (j.queue, '{ALL_QUEUES}') AND {IS_PAUSED})"""
 
 _IS_DUE_SOON = "j.state = 'scheduled' AND j.run_after <= statement_timestamp() + %(max_set_aside)s::interval"
+_IS_READY = "j.state = 'ready' AND j.run_after <= statement_timestamp()"  # As for a claim.
 _IS_LIMITED = f"{BLOCKED_JOB_KEY} IS NOT NULL"
-# The latest event of the job `j`, if it is an UNKNOWN_TASK event and the job has not run since. The range keeps the
-# planner from scanning the primary key instead of pgqueue_event_job.
+# The latest event of the job `j` apart from its cancellation, if it is an UNKNOWN_TASK event and the job has not run
+# since. The range keeps the planner from scanning the primary key instead of pgqueue_event_job.
 _POSTPONEMENT = """LATERAL (
     SELECT * FROM (SELECT id, kind, generation, created_at, previous_state FROM django_pgqueue_event
-                   WHERE job_id >= j.id AND job_id <= j.id ORDER BY job_id DESC, id DESC LIMIT 1) AS e
+                   WHERE job_id >= j.id AND job_id <= j.id AND kind NOT IN ('cancel_requested', 'expired')
+                   ORDER BY job_id DESC, id DESC LIMIT 1) AS e
     WHERE e.kind = 'unknown_task' AND e.created_at >= j.enqueued_at AND NOT EXISTS (
         SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id AND f.generation > e.generation OFFSET 0)
 ) AS postponement"""
+# Whether the `run_after` of the scheduled or cancelled job `j` only keeps it out of the way of claims. An operation
+# that makes it an ordinary job must also make it due, because no worker would bring it back.
+WAS_SET_ASIDE = f"EXISTS (SELECT FROM {_POSTPONEMENT} WHERE postponement.previous_state <> '')"
 _FROM_SET_ASIDE = f"""FROM django_pgqueue_job AS j CROSS JOIN {_POSTPONEMENT}
     WHERE {_IS_DUE_SOON} AND {_IS_OWN_JOB} AND postponement.previous_state <> ''"""
 _LOCK_BATCH = "AND j.id = ANY (%(ids)s::bigint[]) FOR UPDATE OF j SKIP LOCKED"
@@ -83,7 +88,7 @@ HAS_JOBS = "SELECT " + " OR ".join(
 
 # Indexes: pgqueue_job_ready and pgqueue_job_blocked. A job that waits for prerequisites has no grace period yet.
 FIND_DUE = f"""
-    SELECT j.id FROM django_pgqueue_job AS j WHERE j.state = 'ready' AND {_IS_OWN_JOB} AND {_HAS_NO_WORKER}
+    SELECT j.id FROM django_pgqueue_job AS j WHERE {_IS_READY} AND {_IS_OWN_JOB} AND {_HAS_NO_WORKER}
     UNION ALL
     SELECT j.id FROM django_pgqueue_job AS j WHERE {_IS_LIMITED} AND {_IS_OWN_JOB} AND {_HAS_NO_WORKER}
     LIMIT %(limit)s
@@ -93,7 +98,7 @@ SET_ASIDE = f"""
     WITH held AS MATERIALIZED (
         SELECT j.id, j.generation, j.state, postponement.id AS event_id, postponement.created_at AS since
         FROM django_pgqueue_job AS j LEFT JOIN {_POSTPONEMENT} ON true
-        WHERE (j.state = 'ready' OR {_IS_LIMITED}) AND {_IS_OWN_JOB} AND {_HAS_NO_WORKER} {_LOCK_BATCH}
+        WHERE ({_IS_READY} OR {_IS_LIMITED}) AND {_IS_OWN_JOB} AND {_HAS_NO_WORKER} {_LOCK_BATCH}
     ), new_event AS (
         INSERT INTO django_pgqueue_event (job_id, generation, previous_state, created_at, kind, actor, note)
         SELECT id, generation, state, statement_timestamp(), 'unknown_task', %(worker)s, %(reason)s
@@ -167,7 +172,7 @@ class UnknownTaskJobs:
 
     Attributes:
         queues: The worker's queues, or None for all queues except `excluded`.
-        dead_after: How long another worker counts as alive after its last heartbeat.
+        dead_after: How long another worker counts as alive after its last heartbeat, unless its lease is longer.
     """
 
     worker: str

@@ -13,8 +13,9 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
+from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.maintenance.unknown_tasks import UnknownTaskJobs
-from django_pgqueue.models import Event, Job, Worker
+from django_pgqueue.models import Event, Failure, Job, Worker
 from django_pgqueue.tracebacks import FormattedException
 from tests.monitoring.overview import add_worker
 from tests.support.concurrency import session
@@ -55,6 +56,7 @@ def test_only_due_jobs_of_task_in_own_queues_are_set_aside() -> None:
     new_job()
     new_job(task=TASK, queue="other")
     new_job(task=TASK, state="scheduled", run_after=Now() + timedelta(minutes=1))
+    new_job(task=TASK, state="ready", run_after=Now() + timedelta(days=1))  # Raw SQL can insert this.
     new_job(task=TASK, queue="paused")
     operations.pause_queue("paused")
     assert set_aside(replace(JOBS, excluded=["other"])) == due
@@ -73,6 +75,8 @@ def test_only_due_jobs_of_task_in_own_queues_are_set_aside() -> None:
         ({"excluded": ["default"]}, False),
         ({"draining": True}, False),
         ({"ago": timedelta(minutes=5)}, False),
+        ({"ago": timedelta(minutes=5), "lease": timedelta(minutes=20)}, True),
+        ({"ago": timedelta(minutes=5), "lease": timedelta(minutes=4)}, False),
     ],
 )
 def test_jobs_are_left_for_worker_that_may_have_task(other: dict[str, Any], may_have_task: bool) -> None:
@@ -128,6 +132,36 @@ def test_job_that_an_operator_has_rescheduled_keeps_its_time() -> None:
     assert JOBS.bring_back(TASK, [job], ends_postponement=True) == []
     advance_time()
     assert fail() == []
+
+
+@pytest.mark.parametrize("change", [{"queue": "reports"}, {"priority": 5}])
+def test_moved_job_is_due_again(change: dict[str, Any]) -> None:
+    moved = [new_job(task=TASK), new_job(task=TASK, state="blocked", limit_key="k", limit_concurrency=1)]
+    set_aside()
+    operations.move(moved, **change)
+    assert [row(job).state for job in moved] == ["ready", "blocked"]
+    assert Job.objects.filter(run_after__lte=Now()).count() == 2
+
+
+def test_moved_job_keeps_backoff_from_after_it_was_set_aside() -> None:
+    job = new_job(task=TASK)
+    set_aside()
+    Failure.objects.create(job_id=job, generation=1, kind="error", task=TASK)
+    operations.move(job, queue="reports")
+    assert row(job).state == "scheduled"
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_cancelled_job_is_due_when_it_is_retried(has_expired: bool) -> None:
+    job = new_job(task=TASK)
+    set_aside()
+    if has_expired:
+        Job.objects.update(expires_at=Now())
+        cancel_expired_jobs()
+    else:
+        operations.cancel(job)
+    assert operations.retry(job).changed == 1
+    assert row(job).state == "ready"
 
 
 def test_expired_job_is_left_to_be_cancelled() -> None:
