@@ -193,7 +193,8 @@ class Normalizer:
         if self._extended_types and isinstance(value, EXTENDED_TYPES):
             if isinstance(value, datetime) and value != value:  # pandas's NaT would be stored as the year 1.
                 raise _NormalizationError("{} is a missing date (NaT); use None instead")
-            self._count(_MIN_TAG_BYTES + (len(Decimal.__str__(value)) if isinstance(value, Decimal) else 0))
+            is_decimal = issubclass(type(value), Decimal)  # isinstance() also accepts a lazy object.
+            self._count(_MIN_TAG_BYTES + (len(Decimal.__str__(value)) if is_decimal else 0))
             return value
         match value:
             case None:

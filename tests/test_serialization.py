@@ -14,6 +14,7 @@ from decimal import Decimal
 
 import pytest
 from django.db import connection, transaction
+from django.utils.functional import SimpleLazyObject
 from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -632,3 +633,8 @@ def test_result_with_more_items_than_jsonb_can_hold_is_refused() -> None:
     with pytest.raises(InvalidPayload, match="more items than PostgreSQL can store"):
         encode_result([[1] * 1000] * 25_000, max_bytes=MAX_ARGUMENT_BYTES.maximum)
     assert encode_result("1," * 25_000_000, max_bytes=MAX_ARGUMENT_BYTES.maximum)
+
+
+def test_lazy_decimal_is_refused_as_invalid_payload() -> None:
+    with pytest.raises(InvalidPayload, match="cannot be encoded as JSON"):
+        encode_payload([SimpleLazyObject(lambda: Decimal(1))], {}, extended_types=True)
