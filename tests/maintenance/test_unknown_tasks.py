@@ -14,6 +14,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
+from django_pgqueue.maintenance.prune import HistoryRecordPruner
 from django_pgqueue.maintenance.unknown_tasks import UnknownTaskJobs
 from django_pgqueue.models import Event, Failure, Job, Worker
 from django_pgqueue.tracebacks import FormattedException
@@ -162,6 +163,17 @@ def test_cancelled_job_is_due_when_it_is_retried(has_expired: bool) -> None:
         operations.cancel(job)
     assert operations.retry(job).changed == 1
     assert row(job).state == "ready"
+
+
+def test_short_retention_keeps_only_events_of_current_postponements() -> None:
+    waiting, rescheduled = new_jobs(2, task=TASK)
+    set_aside()
+    operations.reschedule(rescheduled, GRACE)
+    advance_time()
+    pruner = HistoryRecordPruner(records=Event, using="default", keep=timedelta(minutes=1))
+    assert pruner.run_once() == 2
+    assert JOBS.find_set_aside(TASK) == fail() == [waiting]
+    assert pruner.run_once() == 1
 
 
 def test_expired_job_is_left_to_be_cancelled() -> None:
