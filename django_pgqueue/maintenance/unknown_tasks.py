@@ -40,14 +40,14 @@ MAX_SET_ASIDE = timedelta(minutes=30)
 # Stands for each job's ID in the error that `UnknownTaskJobs.fail()` records. An exception's text cannot contain NUL.
 JOB_ID_PLACEHOLDER = "\0"
 
-_OTHER_WORKERS = """
-    SELECT FROM django_pgqueue_worker AS w
+_FROM_OTHER_WORKERS = """
+    FROM django_pgqueue_worker AS w
     WHERE w.id <> %(worker)s AND NOT w.draining AND %(task)s <> ALL (w.unknown_tasks)
       AND w.seen_at > statement_timestamp() - GREATEST(%(dead_after)s::interval, w.lease)
 """
-_OTHER_WORKER_MAY_HAVE_TASK = f"""EXISTS (
-    {_OTHER_WORKERS} AND j.queue <> ALL (w.excluded)
-      AND (j.queue = ANY (w.queues) OR '{ALL_QUEUES}' = ANY (w.queues) OR cardinality(w.queues) = 0))"""
+_SERVES_QUEUE = f"""j.queue <> ALL (w.excluded)
+    AND (j.queue = ANY (w.queues) OR '{ALL_QUEUES}' = ANY (w.queues) OR cardinality(w.queues) = 0)"""
+_OTHER_WORKER_MAY_HAVE_TASK = f"EXISTS (SELECT {_FROM_OTHER_WORKERS} AND {_SERVES_QUEUE})"
 _IN_OWN_QUEUES = """(%(queues)s::text[] IS NULL OR j.queue = ANY (%(queues)s::text[]))
     AND j.queue <> ALL (%(excluded)s::text[])"""
 _IS_OWN_JOB = f"j.task = %(task)s AND {_IN_OWN_QUEUES}"
@@ -119,7 +119,7 @@ SET_ASIDE = f"""
 # Index: pgqueue_job_scheduled.
 FIND_SET_ASIDE = f"SELECT j.id {_FROM_SET_ASIDE} {{condition}} ORDER BY j.run_after, j.id LIMIT %(limit)s"
 # The first condition needs no job, and usually saves the scan.
-_FOR_OTHER_WORKERS = f"AND EXISTS ({_OTHER_WORKERS}) AND {_OTHER_WORKER_MAY_HAVE_TASK}"
+_FOR_OTHER_WORKERS = f"AND EXISTS (SELECT {_FROM_OTHER_WORKERS}) AND {_OTHER_WORKER_MAY_HAVE_TASK}"
 BRING_BACK = f"""
     WITH held AS MATERIALIZED (SELECT j.id, j.generation {_FROM_SET_ASIDE} {_LOCK_BATCH}), event AS (
         INSERT INTO django_pgqueue_event (job_id, generation, previous_state, created_at, kind, actor, note)
@@ -254,12 +254,16 @@ class UnknownTaskJobs:
         }
 
 
-MAY_HAVE_TASK = f"SELECT {_OTHER_WORKER_MAY_HAVE_TASK} FROM (SELECT %(queue)s::text AS queue) AS j"
+LONGEST_UPTIME = f"""
+    SELECT (SELECT statement_timestamp() - min(w.started_at) {_FROM_OTHER_WORKERS} AND {_SERVES_QUEUE})
+    FROM (SELECT %(queue)s::text AS queue) AS j
+"""
 
 
-def may_other_worker_have_task(
+def fetch_uptime_of_other_workers(
     task: str, *, queue: str, worker: str, dead_after: timedelta, using: str
-) -> bool:
-    """Return whether a live worker other than `worker` serves the queue and has not listed the task as unknown."""
+) -> timedelta | None:
+    """Return the longest uptime of the queue's other workers that may have the task, or None if there are none."""
     params = {"task": task, "queue": queue, "worker": worker, "dead_after": dead_after}
-    return bool(fetch_all(MAY_HAVE_TASK, params, using)[0][0])
+    uptime: timedelta | None = fetch_all(LONGEST_UPTIME, params, using)[0][0]
+    return uptime

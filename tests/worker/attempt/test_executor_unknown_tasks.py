@@ -12,6 +12,7 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError, connection
 from django.db.models import F
+from django.db.models.functions import Now
 
 from django_pgqueue import task
 from django_pgqueue.constants import UNFINISHED_STATES, EventKind, State
@@ -19,7 +20,7 @@ from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.models import Event, Failure, Job
+from django_pgqueue.models import Event, Failure, Job, Worker
 from django_pgqueue.operations import retry
 from django_pgqueue.worker.attempt import loader
 from django_pgqueue.worker.attempt.loader import (
@@ -28,6 +29,7 @@ from django_pgqueue.worker.attempt.loader import (
     postpone_job_without_matching_task,
 )
 from testproject.consumer import complete, fail, release
+from tests.monitoring.overview import add_worker
 from tests.support.jobs import claim_one, new_job, new_jobs
 from tests.worker.batches import run_worker, succeed
 
@@ -317,3 +319,16 @@ def test_claim_skips_jobs_of_unknown_tasks() -> None:
     assert lease.job_id == known
     complete(lease)
     assert len(claim.claim(worker="A", size=ClaimSize(limit=4))) == 3
+
+
+@pytest.mark.parametrize(("uptime", "restarts_grace"), [(timedelta(0), False), (2 * HOUR, True)])
+def test_restart_of_another_worker_does_not_restart_grace_period(
+    uptime: timedelta, restarts_grace: bool
+) -> None:
+    new_job(task=MISSING)
+    assert try_postpone(claim_one())
+    advance_time(HOUR)
+    add_worker("other", started_at=Now() - uptime)
+    assert try_postpone(claim_one())
+    Worker.objects.update(unknown_tasks=[MISSING])
+    assert try_postpone(claim_one()) == restarts_grace
