@@ -66,7 +66,7 @@ class MetricsView(View):
         Raises:
             ImproperlyConfigured: If `token` is an empty string or `prometheus_client` is not installed.
         """
-        if initkwargs.get("token", cls.token) == "":
+        if (token := initkwargs.get("token", cls.token)) is not None and not str(token).strip():
             raise ImproperlyConfigured(
                 "The token of MetricsView is empty. Set a token, or omit it to allow only staff users."
             )
@@ -105,10 +105,10 @@ class MetricsView(View):
         return HttpResponse(body, content_type=content_type, headers={"Cache-Control": "no-store"})
 
     def _is_authorized(self, request: HttpRequest) -> bool:
-        authorization = request.headers.get("Authorization", "")
-        if self.token is not None and secrets.compare_digest(
-            authorization.encode(), f"Bearer {self.token}".encode()
-        ):
+        scheme, _, token = request.headers.get("Authorization", "").strip().partition(" ")
+        expected = str(self.token or "").strip()  # A token that is read from a file ends with a newline.
+        is_bearer = scheme.lower() == "bearer"
+        if expected and is_bearer and secrets.compare_digest(token.strip().encode(), expected.encode()):
             return True
         user = getattr(request, "user", None)
         return user is not None and user.is_active and user.is_staff and user.has_perm(PERMISSION)

@@ -45,6 +45,13 @@ def test_valid_token_returns_metrics() -> None:
 
 
 @pytest.mark.parametrize(
+    ("authorization", "token"), [("bearer  s3cret", "s3cret"), ("Bearer s3cret", "s3cret\n")]
+)
+def test_case_of_the_scheme_and_spaces_around_the_token_are_ignored(authorization, token):
+    assert get(authorization=authorization, token=token).status_code == 200
+
+
+@pytest.mark.parametrize(
     "authorization", [None, "Bearer", "Bearer ", "Bearer None", "s3cret", "Bearer s3creté"]
 )
 @pytest.mark.parametrize("token", ["s3cret", None])
@@ -91,9 +98,10 @@ def test_hung_metrics_query_does_not_affect_metrics_of_other_databases(
     assert get(authorization="Bearer s3cret").status_code == 200
 
 
-def test_empty_token_raises_improperly_configured() -> None:
+@pytest.mark.parametrize("token", ["", "\n"])
+def test_empty_token_raises_improperly_configured(token) -> None:
     with pytest.raises(ImproperlyConfigured, match="The token of MetricsView is empty"):
-        MetricsView.as_view(token="")
+        MetricsView.as_view(token=token)
 
 
 def test_missing_metrics_dependency_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from django.core.paginator import Paginator
 from django.db.models import Exists, Model, OuterRef, Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.urls import URLPattern, path
+from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -136,7 +137,9 @@ def build_queue(overview: QueueOverview) -> QueueRow:
     The admin needs model instances to display, but most queues have no database row.
     """
     status = overview.status
-    resume_at = status.resume_at and clamp_datetime_for_display(status.resume_at)
+    resume_at = (
+        clamp_datetime_for_display(status.resume_at) if status.resume_at and status.has_pause else None
+    )
     queue = cast("QueueRow", Queue(name=status.name, resume_at=resume_at, concurrency=status.concurrency))
     queue.overview = overview
     return queue
@@ -182,7 +185,7 @@ class QueueForm(ChangeTrackingModelForm):
         self.initial["is_paused"] = self.instance.overview.status.has_pause
 
     def clean(self) -> dict[str, Any]:
-        """Raise a validation error if a resume time is entered for a queue that is not paused.
+        """Refuse a resume time that has passed, or is entered for a queue that is not paused.
 
         The stored time is ignored, so that clearing the checkbox is enough to resume the queue.
         """
@@ -190,6 +193,10 @@ class QueueForm(ChangeTrackingModelForm):
         is_new = cleaned_data.get("resume_at") != self["resume_at"].initial
         if is_new and cleaned_data.get("resume_at") and not cleaned_data.get("is_paused"):
             self.add_error("resume_at", _("Select “Paused” to set a resume time."))
+        elif cleaned_data.get("is_paused") and (resume_at := cleaned_data.get("resume_at")):
+            is_saved = {"is_paused", "resume_at"} & {*self.changed_data}
+            if is_saved and resume_at <= timezone.now():
+                self.add_error("resume_at", _("This time has passed. Enter a later time, or leave it blank."))
         return cleaned_data
 
 

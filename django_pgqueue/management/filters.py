@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +13,13 @@ from django.core.management.base import CommandParser
 from django.db.models import Q, TextField
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast, Concat, Now
-from django.utils.dateparse import parse_datetime
+from django.utils import timezone
 
+from .. import parsing
 from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
+from ..operations.base import has_passed, validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.transitions import JobOperation, build_cancel_operation
 from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
@@ -26,7 +28,6 @@ if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
 FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "finished_within", "unique_key", "where")
-_DURATION_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
 def add_job_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
@@ -46,7 +47,7 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
     add(
         "--older-than",
         metavar="DURATION",
-        help="The minimum time since the job was enqueued, such as 90s, 15m, 2h or 3d.",
+        help="The minimum time since the job was enqueued, such as 90s, 1h30m, 3d or 1w.",
     )
     add(
         "--finished-within",
@@ -182,20 +183,30 @@ def parse_limit_option(options: dict[str, Any], default: int | None = None) -> i
 
 
 def parse_duration(option: str, text: str) -> timedelta:
-    """Parse a duration such as 90s, 15m, 2h or 3d, or raise a usage error. The default unit is seconds."""
-    match = re.fullmatch(r"(\d{1,9})([smhd]?)", text.strip(), re.ASCII)
-    duration = timedelta(**{_DURATION_UNITS[match[2] or "s"]: int(match[1])}) if match else None
-    if duration is None or not RUN_AFTER.contains(duration):
-        raise usage_error(f"{option} must be a duration such as 90s, 15m, 2h or 3d, got {text!r}.")
+    """Parse a duration such as 90s, 1h30m or 3d, or raise a usage error."""
+    expected = f"{option} must be a duration such as 90s, 15m, 2h or 3d, got {text!r}"
+    try:
+        duration = parsing.parse_duration(text)
+    except ValueError as error:
+        raise usage_error(f"{expected}: {error}.") from None
+    if not RUN_AFTER.contains(duration):
+        raise usage_error(f"{expected}: it is longer than {RUN_AFTER.maximum.days:,} days.")
     return duration
 
 
-def parse_time(option: str, text: str) -> datetime | timedelta:
-    """Parse an ISO 8601 datetime or a duration from now, or raise a usage error."""
+def parse_future_time(option: str, text: str) -> datetime | timedelta:
+    """Parse an ISO 8601 datetime or a duration from now. Raise a usage error if it is invalid or has passed."""
     try:
-        return parse_datetime(text) or parse_duration(option, text)
-    except ValueError:  # Well formed but impossible, such as 31 February.
-        raise usage_error(f"{option} must be a valid date and time, got {text!r}.") from None
+        is_date = re.match(r"\s*(\d+[-/]|\d+\.\d+\.|\d\d?:|\d{8}(T|$))", text)
+        end = validate_datetime_or_delay(
+            parsing.parse_datetime(text) if is_date else parse_duration(option, text), name=option
+        )
+    except ValueError as error:
+        raise usage_error(f"{option} must be a valid date and time, got {text!r}: {error}.") from None
+    if has_passed(end):
+        now = timezone.localtime(datetime.now(UTC))
+        raise usage_error(f"{option} must be in the future, got {text!r}. It is now {now:%Y-%m-%d %H:%M %Z}.")
+    return end
 
 
 def parse_job_id(text: str) -> int:

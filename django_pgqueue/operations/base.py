@@ -222,3 +222,8 @@ def validate_datetime_or_delay(
         raise ValueError(
             f"{name} must have a year from 1 to 9999 when converted to UTC, got {run_after!r}."
         ) from None
+
+
+def has_passed(end: datetime | timedelta) -> bool:
+    """Return whether a value from `validate_datetime_or_delay()` is not in the future."""
+    return not end if isinstance(end, timedelta) else end <= datetime.now(UTC)

@@ -15,7 +15,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue import operations
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Queue
 from tests.admin.helpers import Staff, get_form_data
 from tests.admin.paths import QUEUES
 
@@ -132,6 +132,25 @@ def test_resume_time_without_pause_is_validation_error(
     assert not is_paused("emails")
 
 
+def test_past_resume_time_is_refused_and_keeps_the_pause(superuser_client):
+    operations.pause_queue("default")
+    page = f"{QUEUES}default/change/"
+    form_data = {
+        **get_form_data(superuser_client.get(page)),
+        "resume_at_0": "2020-01-31",
+        "resume_at_1": "08:00",
+    }
+    assert "This time has passed" in superuser_client.post(page, form_data).content.decode()
+    assert is_paused("default")
+
+
+def test_queue_can_be_paused_again_after_a_timed_pause(superuser_client):
+    Queue.objects.create(name="default", paused_at=timezone.now(), resume_at=timezone.now())
+    page = f"{QUEUES}default/change/"
+    superuser_client.post(page, {**get_form_data(superuser_client.get(page)), "is_paused": "on"})
+    assert is_paused("default")
+
+
 @pytest.mark.slow
 @pytest.mark.compat
 @pytest.mark.parametrize(("zone", "end"), [("Asia/Tokyo", datetime.max), ("America/Anchorage", datetime.min)])
@@ -140,7 +159,7 @@ def test_extreme_datetimes_render_despite_time_zone_overflow(
 ) -> None:
     """`datetime.max` stands for "never"."""
     job = make_job("scheduled", queue="emails", run_after=end.replace(tzinfo=UTC))
-    operations.pause_queue("emails", until=end.replace(tzinfo=UTC))
+    Queue.objects.create(name="emails", paused_at=timezone.now(), resume_at=end.replace(tzinfo=UTC))
     with timezone.override(zone):
         for page in (QUEUES, f"{QUEUES}emails/change/", f"/admin/django_pgqueue/job/{job.pk}/change/"):
             assert superuser_client.get(page).status_code == 200

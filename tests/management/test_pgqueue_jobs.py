@@ -184,6 +184,8 @@ def test_move_updates_job_and_warns_if_queue_has_no_worker() -> None:
             ["list", "--older-than", "soon"],
             "--older-than must be a duration such as 90s, 15m, 2h or 3d, got 'soon'",
         ),
+        (["delete", "--older-than", "30"], "30 has no unit"),
+        (["retry", "--finished-within", "12"], "12 has no unit"),
         (["move", "--all"], "Specify --to-queue, --to-priority, or both."),
         (["move", "--all", "--to-priority", "101"], "--to-priority must be between -100 and 100"),
         (["move", "--all", "--to-queue", "mail*"], "no wildcards"),

@@ -61,6 +61,26 @@ def test_queue_that_was_paused_with_force_can_be_resumed_without_it() -> None:
     assert "paused" not in run_command("resume", "future")
 
 
+@pytest.mark.parametrize(
+    ("until", "message"),
+    [
+        ("2020-01-31", "must be in the future"),
+        ("0s", "must be in the future"),
+        ("30", "30 has no unit"),
+        ("2100-01-31 10.30", "the time as HH:MM"),
+        ("31.01.2100", "the date as YYYY-MM-DD"),
+        ("18:00", "the date as YYYY-MM-DD"),
+        ("2100-02-31", "must be a valid date and time"),
+    ],
+)
+def test_invalid_or_past_end_keeps_the_pause(until, message):
+    operations.pause_queue("default")
+    with pytest.raises(CommandError, match=message):
+        run_command("pause", "default", "--until", until)
+    (status,) = operations.queue_status(["default"])
+    assert (status.is_paused, status.resume_at) == (True, None)
+
+
 def test_resume_warns_about_global_pause() -> None:
     assert run_command("pause", "*").splitlines()[1].split()[:2] == ["*", "paused:"]
     assert "Queue 'default' is still paused because all queues are paused." in run_command(

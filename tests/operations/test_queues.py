@@ -29,8 +29,15 @@ def test_queue_is_paused_until_deadline_or_resume() -> None:
     assert status.resume_at - status.paused_at == timedelta(hours=1)
     assert len(status.paused_by) <= MAX_ACTOR
     assert operations.pause_queue("emails").resume_at is None
-    assert not operations.pause_queue("emails", until=datetime(2020, 1, 1)).is_paused
     assert not operations.resume_queue("emails").is_paused
+
+
+@pytest.mark.parametrize("until", [datetime(2020, 1, 1), timedelta(0)])
+def test_pause_that_has_already_ended_changes_nothing(until):
+    assert not operations.pause_queue("emails", until=until).is_paused
+    operations.pause_queue("emails", by="anna")
+    status = operations.pause_queue("emails", until=until, by="ben")
+    assert (status.is_paused, status.resume_at, status.paused_by) == (True, None, "anna")
 
 
 def test_global_pause_and_queue_pause_are_independent() -> None:

@@ -10,8 +10,12 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.core.exceptions import ValidationError
 
-from django_pgqueue.tasks.schedules import parse_schedule
+from django_pgqueue import Cron, task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.models import Schedule
+from django_pgqueue.tasks.schedules import parse_new_schedule, parse_schedule
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
@@ -237,18 +241,22 @@ INVALID_RULE_MESSAGE = (
         ("", INVALID_RULE_MESSAGE),
         ("@reboot", "is not a valid schedule. The nicknames are @hourly, @daily"),
         ("* * * *", INVALID_RULE_MESSAGE),
-        ("0 0 3 * * *", INVALID_RULE_MESSAGE),
+        ("0 0 3 * * *", "It has 6 fields, and none for seconds or years is allowed."),
         ("every", INVALID_RULE_MESSAGE),
-        ("every 1.5 hours", INVALID_RULE_MESSAGE),
-        ("every -5 minutes", INVALID_RULE_MESSAGE),
+        ("every 1.5 seconds", "an interval must be a whole number of seconds."),
+        ("every -5 minutes", "is not a valid schedule"),
         ("0 3 * * " + "1," * 200 + "1", INVALID_RULE_MESSAGE),
         (None, INVALID_RULE_MESSAGE),
-        ("61 * * * *", "'61 * * * *': the minute must be 0 to 59."),
-        ("0 24 * * *", "the hour must be 0 to 23."),
-        ("0 0 32 * *", "the day must be 1 to 31, and exist in the given month."),
-        ("0 0 31 2 *", "the day must be 1 to 31, and exist in the given month."),
-        ("0 0 1 13 *", "the month must be 1 to 12, or JAN to DEC."),
-        ("0 0 * * 8", "the weekday must be 0 to 7, or SUN to SAT."),
+        ("61 * * * *", "'61 * * * *': the minute must be 0 to 59, not '61'."),
+        ("0 24 * * *", "the hour must be 0 to 23, not '24'."),
+        ("0 0 32 * *", "the day must be 1 to 31, not '32'."),
+        ("0 0 * * MON-FRY", "the weekday must be 0 to 7, or SUN to SAT, not 'FRY'."),
+        ("*/0 * * * *", "the step in '*/0' must be a whole number of at least 1."),
+        ("every month", "'month' is not one of the units"),
+        ("every 15", "15 has no unit"),
+        ("0 0 31 2 *", "the day must exist in the given month."),
+        ("0 0 1 13 *", "the month must be 1 to 12, or JAN to DEC, not '13'."),
+        ("0 0 * * 8", "the weekday must be 0 to 7, or SUN to SAT, not '8'."),
         ("0 0 */10 2 MON#5", "'0 0 */10 2 MON#5' never occurs"),
         ("*/10 2 * 3 7L", "'*/10 2 * 3 7L' never occurs"),  # when the clocks of Berlin skip that hour
         ("every 0 minutes", "'every 0 minutes': an interval must be 1 second to 3650 days."),
@@ -295,6 +303,14 @@ def test_naive_datetime_raises() -> None:
     [
         ("0 3 * * *", "at 03:00 every day (Europe/Berlin)"),
         (" 0  9 * * mon-fri ", "at 09:00 on Monday through Friday (Europe/Berlin)"),
+        ("0 0 1-31 * MON", "at 00:00 every day (Europe/Berlin)"),
+        ("0 0 15 * 1-7", "at 00:00 every day (Europe/Berlin)"),
+        ("*/90 * * * *", "at the start of every hour (Europe/Berlin)"),
+        ("*/45 * * * *", "at minutes 0 and 45 of every hour (Europe/Berlin)"),
+        ("*/15 * * * *", "every 15th minute of every hour (Europe/Berlin)"),
+        ("0 */7 * * *", "at 00:00, 07:00, 14:00, and 21:00 every day (Europe/Berlin)"),
+        ("0 0 12,22,23 * *", "at 00:00 on the 12th, the 22nd, and the 23rd day of month (Europe/Berlin)"),
+        ("0 0 */20 * 1", "at 00:00 on the first and the 21st day of month if it's on Monday (Europe/Berlin)"),
         ("every 15 minutes", "every 15 minutes"),
         ("Every 90 Seconds", "every 90 seconds"),
         ("every 120 seconds", "every 2 minutes"),
@@ -316,6 +332,50 @@ def test_rule_has_readable_description(rule: str, description: str) -> None:
     ],
 )
 def test_error_in_a_range_says_that_it_cannot_wrap_around(rule: str, wraps: bool) -> None:
-    with pytest.raises(ValueError, match="must be") as error:
+    with pytest.raises(ValueError, match="cannot wrap around" if wraps else "must be") as error:
         parse_schedule(rule)
-    assert ("A range cannot wrap around" in str(error.value)) == wraps
+    assert ("cannot wrap around" in str(error.value)) == wraps
+
+
+@pytest.mark.parametrize(
+    ("rule", "remedy"),
+    [
+        ("*/90 * * * *", "every 90 minutes"),
+        ("0 */36 * * *", "every 36 hours"),
+        ("0 0 1,2-31/45 * *", "every 45 days"),
+        ("0 0 * * */14", "every 14 days"),
+        ("0 0 1 */18 *", "more than 12 in the month field"),
+    ],
+)
+def test_oversized_step_is_refused_unless_the_rule_is_already_stored(rule, remedy):
+    with pytest.raises(ValueError, match=remedy):
+        parse_new_schedule(rule)
+    with pytest.raises(InvalidTask, match=remedy):
+        task(schedule=Cron(rule))(parse_nothing)
+    with pytest.raises(ValidationError, match=remedy):
+        Schedule(name="a", task="a.b", rule=rule).clean_fields()
+    assert parse_schedule(rule).after(parse_time("2026-01-01T00:00Z"))
+
+
+@pytest.mark.parametrize("rule", ["*/60 * * * *", "0 */24 * * *", "0 0 */31 */12 */7"])
+def test_step_as_large_as_its_field_is_accepted(rule):
+    assert parse_new_schedule(rule).text == rule
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored"),
+    [
+        ("0 9 * * mon, wed", "0 9 * * mon,wed"),
+        ("0 9 * * Mon - Fri", "0 9 * * Mon-Fri"),
+        ("every 15 min", "every 15 minutes"),
+        ("every week", "every 7 days"),
+        ("Every 1h30m", "every 90 minutes"),
+        ("every 1.5 hours", "every 90 minutes"),
+    ],
+)
+def test_rule_is_stored_in_a_form_that_the_previous_release_reads(typed, stored):
+    assert parse_new_schedule(typed).text == stored
+
+
+def parse_nothing():
+    pass

@@ -28,7 +28,7 @@ from ..base import (
     suggest_close_matches,
     usage_error,
 )
-from ..filters import parse_time
+from ..filters import parse_future_time
 
 
 class Command(BasePgQueueCommand):
@@ -112,7 +112,7 @@ def _change_queues(names: list[str], options: dict[str, Any], using: str) -> Non
     """Pause or resume the queues. All names are checked before the first queue is changed."""
     operation: Callable[..., object] = operations.resume_queue
     if options["action"] == "pause":
-        until = None if options["until"] is None else parse_time("--until", options["until"])
+        until = None if options["until"] is None else parse_future_time("--until", options["until"])
         operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
     for name in names:
         validate_queue_name(name)

@@ -1,0 +1,97 @@
+"""Explain a cron expression to a person: when it runs, or what is wrong with it. `tasks.schedules` calls this."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from cronsim import CronSim, CronSimError
+
+
+class _Field(NamedTuple):
+    unit: str
+    size: int
+    values: str
+
+
+_FIELDS = (
+    _Field("minute", 60, "0 to 59"),
+    _Field("hour", 24, "0 to 23"),
+    _Field("day", 31, "1 to 31"),
+    _Field("month", 12, "1 to 12, or JAN to DEC"),
+    _Field("weekday", 7, "0 to 7, or SUN to SAT"),
+)
+_ANY_TIME = datetime(2026, 1, 1, tzinfo=UTC)
+_MAX_LISTED_VALUES = 12
+_ORDINAL_SUFFIXES = {"1": "st", "2": "nd", "3": "rd"}
+
+
+def describe_cron_expression(text: str) -> str:
+    """Return when a valid expression runs, such as "at 03:00 every day".
+
+    cronsim describes how the expression is written, so misleading fields are first replaced by their values.
+    """
+    cron, parts = CronSim(text, _ANY_TIME), text.split()
+    weekdays = {each % 7 if isinstance(each, int) else each for each in cron.weekdays}
+    matches: list[set[Any]] = [cron.minutes, cron.hours, cron.days, cron.months, weekdays]
+    for index, values in enumerate(matches):
+        step = re.fullmatch(r"(?:\*|\d+|[01]-(?:59|23|31|12))/(\d+)", parts[index])
+        is_regular = (
+            step and index < 2 and len(values) > 1 and len(values) * int(step[1]) == _FIELDS[index].size
+        )
+        if step and not is_regular and len(values) <= min(_MAX_LISTED_VALUES, _FIELDS[index].size - 1):
+            parts[index] = ",".join(map(str, sorted(values)))
+    if not cron.day_and and (cron.days >= set(range(1, 32)) or weekdays >= set(range(7))):
+        parts[2] = parts[4] = "*"  # Either field is enough for a match, and one of them matches every day.
+    explanation = CronSim(" ".join(parts), _ANY_TIME).explain()
+    if cron.day_and:  # A field that has lost its `*` makes cronsim assume that either day field is enough.
+        explanation = explanation.replace(" and on ", " if it's on ")
+    explanation = re.sub(
+        r"(?<=[2-9])([123])th\b", lambda match: match[1] + _ORDINAL_SUFFIXES[match[1]], explanation
+    )
+    return explanation[0].lower() + explanation[1:]
+
+
+def explain_invalid_cron_expression(text: str) -> str:
+    """Return why cronsim rejects an expression that has five fields."""
+    for index, part in enumerate(text.split()):
+        for term in part.split(","):
+            if not _is_valid_term(index, term):
+                return _explain_invalid_term(index, term)
+    return "the day must exist in the given month."
+
+
+def _explain_invalid_term(index: int, term: str) -> str:
+    values, has_step, step = term.partition("/")
+    ends = values.split("-")
+    if has_step and not _is_valid_term(index, f"*/{step}"):
+        return f"the step in {term!r} must be a whole number of at least 1."
+    invalid = [end for end in ends if not _is_valid_term(index, end)]
+    if len(ends) == 2 and not invalid and not re.search("[*#]|(?<!U)L", values.upper()):
+        return f"the range {values!r} cannot wrap around, so write a list such as SAT,SUN or 22-23,0-2."
+    value = invalid[0] if invalid and invalid[0] else term
+    return f"the {_FIELDS[index].unit} must be {_FIELDS[index].values}, not {value!r}."
+
+
+def _is_valid_term(index: int, term: str) -> bool:
+    try:
+        CronSim(" ".join(["*"] * index + [term] + ["*"] * (4 - index)), _ANY_TIME)
+    except CronSimError:
+        return False
+    return True
+
+
+def explain_oversized_step(text: str) -> str | None:
+    """Return the problem if a step in a valid expression exceeds its field, and so matches only one value."""
+    for field, part in zip(_FIELDS, text.split(), strict=False):
+        for step in map(int, re.findall(r"/(\d+)", part)):
+            if step > field.size:
+                problem = f"a step cannot be more than {field.size} in the {field.unit} field."
+                if field.unit == "month":
+                    return problem
+                unit = field.unit.removeprefix("week")
+                return (
+                    f"{problem} Use the interval 'every {step} {unit}s', or Every(timedelta({unit}s={step}))."
+                )
+    return None
