@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 __all__ = ["Transport", "complete", "get_job_context"]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(".transport" if name == "Transport" else ".fencing", __name__), name)
+if not TYPE_CHECKING:  # Otherwise, a type checker would accept any misspelled name.
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(".transport" if name == "Transport" else ".fencing", __name__), name)

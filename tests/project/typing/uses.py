@@ -13,12 +13,13 @@ from django_pgqueue import (
     Limit,
     PgTask,
     Rate,
+    Step,
+    Workflow,
     chain,
     group,
     step,
     task,
 )
-from django_pgqueue.tasks.workflows import Step, Workflow
 
 R = TypeVar("R")
 HOUR = timedelta(hours=1)
@@ -169,3 +170,6 @@ async def invalid_usage(context: JobContext) -> None:
     chain(5)
     group([5])
     chain(add.s(1)).then(add.s(2), run_anyway="go")
+    from django_pgqueue import Snoze  # noqa: F401
+    from django_pgqueue.contrib.celery import compete  # noqa: F401
+    from django_pgqueue.testing import run_job  # noqa: F401
