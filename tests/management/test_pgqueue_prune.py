@@ -80,6 +80,14 @@ def test_revocations_are_kept_as_long_as_failed_jobs_but_at_least_three_hours(
     assert {revocation.key for revocation in Revocation.objects.all()} == remaining
 
 
+def test_dry_run_escapes_the_name_of_a_queue():
+    insert_finished_jobs("done", 2 * DAY, 1)
+    Job.objects.update(queue="a\x1b[2J\nb")
+    out = StringIO()
+    call_command("pgqueue", "prune", dry_run=True, stdout=out)
+    assert "in queue a\\x1b[2J\\nb\n" in out.getvalue()
+
+
 def test_prune_commits_when_autocommit_is_disabled():
     insert_finished_jobs("done", 2 * DAY, 3)
     connection.close()

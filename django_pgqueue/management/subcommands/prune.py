@@ -8,6 +8,7 @@ from django.core.management.base import CommandParser
 from django.db.models.functions import Now
 
 from ...db.connections import enable_autocommit
+from ...log import escape_unprintable
 from ...maintenance.prune import (
     DeadWorkerPruner,
     HistoryRecordPruner,
@@ -67,7 +68,7 @@ class Command(BasePgQueueCommand):
     def _print_dry_run_counts(self, rules: list[RetentionRule], using: str) -> None:
         counts = count_prunable_jobs(rules, using=using)
         for (state, queue), count in sorted(counts.items()):
-            self.stdout.write(f"{count:>10,} {state} in queue {queue}")
+            self.stdout.write(f"{count:>10,} {state} in queue {escape_unprintable(queue)}")
         records = map(_count_records_past_retention, build_history_pruners(rules, using=using))
         self.stdout.write(f"Would delete {_format_deletion_totals(counts.total(), *records)}.")
 
