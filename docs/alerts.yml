@@ -5,7 +5,7 @@ groups:
   - name: pgqueue
     rules:
       - alert: QueueStuck
-        expr: max by (database, queue, health) (pgqueue_queue_health{health=~"stuck|unserved"}) == 1
+        expr: max by (database, queue, health) (pgqueue_queue_critical) == 1
         for: 2m
         labels:
           severity: critical

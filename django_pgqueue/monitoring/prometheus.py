@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 from ..constants import JobWriteKind, Verdict
 from ..jobs.rejections import REJECTION_COUNTER
 from .demand import ANY_QUEUE
-from .health import PROBLEM_TITLES, QueueOverview
+from .health import NO_WORKER, PROBLEM_TITLES, QueueHealth, QueueOverview, Severity
 from .overview import Overview
 from .stats import (
     DURATION_BOUNDS,
@@ -110,6 +110,7 @@ class QueueMetrics(Collector):
         """Yield gauges for queues, workers, health problems and the age of PostgreSQL's oldest snapshot."""
         overview = self._overview
         yield from _build_queue_status_gauges(overview.queues)
+        yield _build_critical_queue_gauge(overview)
         yield from _build_job_age_gauges(overview.queues)
         yield from _build_schedule_gauges(overview)
         demand = GaugeMetricFamily("pgqueue_demand", "Jobs that have or need a worker.", labels=("queue",))
@@ -171,6 +172,21 @@ class MultiDatabaseMetrics(Collector):
                 for sample in metric.samples:
                     family.add_sample(sample.name, {"database": alias, **sample.labels}, sample.value)
         yield from (up, *merged.values())
+
+
+def _build_critical_queue_gauge(overview: Overview) -> Metric:
+    gauge = GaugeMetricFamily(
+        "pgqueue_queue_critical",
+        "Whether the queue's health is a critical problem.",
+        labels=("queue", "health"),
+    )
+    critical = {(each.kind, each.subject) for each in overview.problems if each.severity == Severity.CRITICAL}
+    for queue in overview.queues:
+        has_no_worker = queue.health == QueueHealth.UNSERVED and (NO_WORKER, "") in critical
+        gauge.add_metric(
+            (queue.name, str(queue.health)), has_no_worker or (str(queue.health), queue.name) in critical
+        )
+    return gauge
 
 
 def _build_job_age_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metric]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -205,6 +207,31 @@ def test_dashboard_and_alerts_use_only_exported_metrics(
         for name in names:
             assert name in exported_labels, query
             assert labels <= exported_labels[name], query
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+def test_dashboard_adds_up_databases_but_not_web_servers(tmp_path):
+    dashboard, cases = json.loads((DOCS / "grafana.json").read_text()), []
+    for metric in (
+        "jobs",
+        "failed_jobs",
+        "expired_running",
+        "demand",
+        "workers",
+        "problems",
+        "problems_by_kind",
+    ):
+        (query,) = (each for each in queries(dashboard) if re.search(rf"\) \(pgqueue_{metric}\b", each))
+        series = [
+            {"series": f'pgqueue_{metric}{{database="{alias}", instance="{host}"}}', "values": str(count)}
+            for alias, count in (("one", 10), ("two", 5))
+            for host in "ab"
+        ]
+        check = {"expr": query.replace("$queue", ".*"), "exp_samples": [{"labels": "{}", "value": 15}]}
+        cases.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": cases}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
 def test_dashboard_has_no_hardcoded_data_source() -> None:

@@ -284,6 +284,7 @@ def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
 
     new_job(queue="paused", enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
     operations.pause_queue("paused")
+    new_job(queue="unserved")  # It has not waited for `behind_after`, so its worker may be restarting.
     cases = [build_case({}, ["QueueMetricsMissing"]), build_case(get_samples(), [])]
     alerts = []
     for alert, stage in {
