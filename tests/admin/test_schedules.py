@@ -116,6 +116,16 @@ def test_invalid_schedule_shows_validation_error(
     assert list(Schedule.objects.order_by("pk").values()) == before
 
 
+def test_stored_rule_with_an_oversized_step_can_be_kept_but_not_entered(superuser_client):
+    schedule = create_schedule(rule="*/90 * * * *")
+    schedule.full_clean()
+    url = get_schedule_url(schedule)
+    assert superuser_client.post(url, build_form_data(superuser_client, url, enabled=None)).status_code == 302
+    response = superuser_client.post(url, build_form_data(superuser_client, url, rule="*/120 * * * *"))
+    assert "every 120 minutes" in get_form_errors(response)["rule"][0]
+    assert Schedule.objects.values_list("rule", "enabled").get() == ("*/90 * * * *", False)
+
+
 def test_editing_schedule_resets_next_run_only_if_its_timing_changes(superuser_client: Client) -> None:
     occurrence = "2100-01-01T02:00Z"
     schedule = create_schedule(next_run_at=occurrence, arguments={"args": [], "kwargs": {"days": 7}})
