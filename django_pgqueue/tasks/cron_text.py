@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from cronsim import CronSim, CronSimError
 
@@ -30,19 +30,14 @@ _ORDINAL_SUFFIXES = {"1": "st", "2": "nd", "3": "rd"}
 def describe_cron_expression(text: str) -> str:
     """Return when a valid expression runs, such as "at 03:00 every day".
 
-    cronsim describes how the expression is written, so misleading fields are first replaced by their values.
+    cronsim describes how the expression is written, so misleading steps are first replaced by their values.
     """
-    cron, parts = CronSim(text, _ANY_TIME), text.split()
-    weekdays = {each % 7 if isinstance(each, int) else each for each in cron.weekdays}
-    matches: list[set[Any]] = [cron.minutes, cron.hours, cron.days, cron.months, weekdays]
-    for index, values in enumerate(matches):
-        step = re.fullmatch(r"(?:\*|\d+|[01]-(?:59|23|31|12))/(\d+)", parts[index])
-        is_regular = (
-            step and index < 2 and len(values) > 1 and len(values) * int(step[1]) == _FIELDS[index].size
-        )
-        if step and not is_regular and len(values) <= min(_MAX_LISTED_VALUES, _FIELDS[index].size - 1):
-            parts[index] = ",".join(map(str, sorted(values)))
-    if not cron.day_and and (cron.days >= set(range(1, 32)) or weekdays >= set(range(7))):
+    cron = CronSim(text, _ANY_TIME)
+    parts = [
+        ",".join(_expand_irregular_step(index, term) for term in part.split(","))
+        for index, part in enumerate(text.split())
+    ]
+    if not cron.day_and and any(_matches_every_value(index, parts[index]) for index in (2, 4)):
         parts[2] = parts[4] = "*"  # Either field is enough for a match, and one of them matches every day.
     explanation = CronSim(" ".join(parts), _ANY_TIME).explain()
     if cron.day_and:  # A field that has lost its `*` makes cronsim assume that either day field is enough.
@@ -51,6 +46,34 @@ def describe_cron_expression(text: str) -> str:
         r"(?<=[2-9])([123])th\b", lambda match: match[1] + _ORDINAL_SUFFIXES[match[1]], explanation
     )
     return explanation[0].lower() + explanation[1:]
+
+
+def _expand_irregular_step(index: int, term: str) -> str:
+    """Return the term's values as a list if "every Nth" would suggest that they are always N apart."""
+    span, _, step = term.partition("/")
+    if not step or int(step) == 1:
+        return term
+    values = _get_values(index, term)
+    is_even = index < 2 and len(values) * int(step) == _FIELDS[index].size
+    has_end = "-" in span and not _matches_every_value(index, span)
+    if not values or len(values) > _MAX_LISTED_VALUES or (len(values) > 1 and (is_even or has_end)):
+        return term
+    return ",".join(map(str, sorted(values)))
+
+
+def _matches_every_value(index: int, part: str) -> bool:
+    return len(_get_values(index, part)) == _FIELDS[index].size
+
+
+def _get_values(index: int, part: str) -> set[int]:
+    """Return the numbers that a field matches, without those that depend on the month, such as `L` and `MON#1`."""
+    cron = _parse_field(index, part)
+    weekdays = {each % 7 for each in cron.weekdays if isinstance(each, int)}
+    return (cron.minutes, cron.hours, {day for day in cron.days if day > 0}, cron.months, weekdays)[index]
+
+
+def _parse_field(index: int, part: str) -> CronSim:
+    return CronSim(" ".join(["*"] * index + [part] + ["*"] * (4 - index)), _ANY_TIME)
 
 
 def explain_invalid_cron_expression(text: str) -> str:
@@ -76,7 +99,7 @@ def _explain_invalid_term(index: int, term: str) -> str:
 
 def _is_valid_term(index: int, term: str) -> bool:
     try:
-        CronSim(" ".join(["*"] * index + [term] + ["*"] * (4 - index)), _ANY_TIME)
+        _parse_field(index, term)
     except CronSimError:
         return False
     return True
