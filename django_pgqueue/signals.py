@@ -19,6 +19,7 @@ from django.dispatch import Signal
 from .compat import TASKS_PACKAGE, task_enqueued
 from .conf import is_debug
 from .log import (
+    escape_reported_traceback,
     get_console_log_levels,
     has_handler_for_log_level,
     log_extra,
@@ -28,6 +29,8 @@ from .log import (
 )
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)
+_LOGGER.addFilter(escape_reported_traceback)
+logging.getLogger("django.dispatch").addFilter(escape_reported_traceback)
 _BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
 
 #: Sent when a write that failed the fencing check is recorded. Arguments: `job_id`, `generation`,

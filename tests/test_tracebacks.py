@@ -176,7 +176,8 @@ def test_traceback_is_rendered_once_for_failure_row_and_log(
     call_command("runworker", "--batch", verbosity=0)
     logger.logger.removeHandler(handler)
     _, text = handler.seen
-    assert text.endswith(Failure.objects.get().traceback.rstrip())
+    stored = Failure.objects.get().traceback.rstrip()
+    assert text.endswith(stored.replace("\nand a second line", "\n    and a second line"))
     assert rendered == ["no such order\nand a second line"]
 
 
