@@ -197,7 +197,7 @@ def parse_duration(option: str, text: str) -> timedelta:
 def parse_future_time(option: str, text: str) -> datetime | timedelta:
     """Parse an ISO 8601 datetime or a duration from now. Raise a usage error if it is invalid or has passed."""
     try:
-        is_date = re.match(r"\s*(\d+[-/]|\d+\.\d+\.|\d\d?:|\d{8}(T|$))", text)
+        is_date = re.match(r"\s*(\d+[-/]|\d+\.\d+\.|\d\d?:|\d{4}(\d{4}|W\d\d\d?)(T|\s|$))", text)
         end = validate_datetime_or_delay(
             parsing.parse_datetime(text) if is_date else parse_duration(option, text), name=option
         )

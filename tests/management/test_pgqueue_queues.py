@@ -65,6 +65,8 @@ def test_queue_that_was_paused_with_force_can_be_resumed_without_it() -> None:
     ("until", "message"),
     [
         ("2020-01-31", "must be in the future"),
+        ("20200131 10:30", "must be in the future"),
+        ("2020W054", "must be in the future"),
         ("0s", "must be in the future"),
         ("30", "30 has no unit"),
         ("2100-01-31 10.30", "the time as HH:MM"),
