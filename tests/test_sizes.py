@@ -106,6 +106,16 @@ def test_generator_of_large_steps_is_refused_before_it_ends(monkeypatch, make_pa
         group(map(make_part, range(1000)))
 
 
+def test_iterable_of_large_steps_that_is_no_iterator_is_refused_too(monkeypatch):
+    class Steps:
+        def __iter__(self):
+            return (echo.s({f"{number:1000}": 1}) for number in range(1000))
+
+    monkeypatch.setattr("django_pgqueue.tasks.batches.MAX_HELD_BYTES", 500_000)
+    with pytest.raises(InvalidPayload, match="arguments of all the jobs"):
+        group(Steps())
+
+
 def test_argument_that_steps_share_is_in_memory_once(monkeypatch):
     monkeypatch.setattr("django_pgqueue.tasks.batches.MAX_HELD_BYTES", 100_000)
     shared = [1] * 1000

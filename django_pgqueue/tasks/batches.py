@@ -17,9 +17,8 @@ T = TypeVar("T")
 MAX_HELD_JOBS = 1_000_000
 MAX_HELD_BYTES = 512 * 1024**2
 _CONTAINERS = (dict, list, tuple, set)
-_MAX_UNTRACKED_BYTES = (
-    100  # Remembering the ID of a smaller value would take about as much memory as the value.
-)
+# Remembering the ID of a smaller value would take about as much memory as the value.
+_MAX_UNTRACKED_BYTES = 100
 
 
 def limit_count(items: Iterable[T], maximum: int, description: str) -> Iterator[T]:
@@ -58,6 +57,8 @@ class HeldPayloads:
             size += value_size
             if isinstance(value, _CONTAINERS):
                 stack += value.values() if isinstance(value, dict) else value
+            if isinstance(value, dict):  # Short keys are usually literals, which all the steps share.
+                stack += (key for key in value if sys.getsizeof(key) > _MAX_UNTRACKED_BYTES)
         self._add_bytes(size)
 
     def _add_bytes(self, size: int) -> None:
