@@ -319,6 +319,12 @@ def test_fenced_task_can_run_eagerly(site: Site, key: str, task: str) -> None:
     assert (site.count_rows(key), site.events(key), site.jobs(key)) == (1, ["on_commit"], [])
 
 
+@pytest.mark.parametrize("name", ["complete", "fence"])
+def test_block_that_is_never_entered_fails_the_task(each_site: Site, name: str) -> None:
+    assert each_site.call("use_block.delay(name, True)", name=name) == ("SUCCESS", None)
+    assert each_site.call("use_block.delay(name, False)", name=name)[0] == "FAILURE"
+
+
 def test_complete_is_an_atomic_block_outside_a_job(site: Site, key: str) -> None:
     with pytest.raises(ClientError, match="ZeroDivisionError"):
         site.run("with complete(): Row.objects.create(key=key); 1 / 0", key=key)

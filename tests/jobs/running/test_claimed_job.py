@@ -83,8 +83,11 @@ def test_only_outermost_block_changes_phase(
 
 
 def test_once_locks_row_only_to_save_new_result(context: JobContext, phases: list[Phase]) -> None:
+    def get_phase() -> str:
+        return context.claimed_job.phase.name
+
     for _ in range(2):
-        assert context.once("charge", lambda: context.claimed_job.phase.name) == "RUNNING"
+        assert context.once("charge", get_phase) == "RUNNING"
     assert phases == FENCE_PHASES
 
 

@@ -138,17 +138,21 @@ def test_worker_cannot_read_saved_result_of_new_job_with_reused_id(context):
     Job.objects.create(pk=context.job_id, task="another")
     newer = build_job_context(claim_one("B"))
     assert newer.claimed_job.lease.key[:2] == context.claimed_job.lease.key[:2]
-    assert newer.once("render", lambda: "of the new job") == "of the new job"
+    mailer = FakeMailer("of the new job")
+    assert newer.once("render", mailer.send) == "of the new job"
     with pytest.raises(LeaseLost):
         context.once("render", pytest.fail)
-    assert newer.once("render", pytest.fail) == "of the new job"
+    assert newer.once("render", mailer.send) == "of the new job"
+    assert len(mailer.calls) == 1
 
 
 def test_context_once_returns_saved_result_after_job_is_completed(context):
-    context.once("mail", lambda: "sent")
+    mailer = FakeMailer()
+    context.once("mail", mailer.send)
     with context.complete():
         pass
-    assert context.once("mail", pytest.fail) == "sent"
+    assert context.once("mail", mailer.send) == "sent"
+    assert len(mailer.calls) == 1
 
 
 BLOCKS = {
@@ -179,8 +183,11 @@ def test_context_once_is_allowed_in_test_case_transaction(context):
 
 
 def test_nested_calls_with_the_same_name_raise_runtime_error(context):
+    def send():
+        context.once("mail", send)
+
     with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
-        context.once("mail", lambda: context.once("mail", pytest.fail))
+        context.once("mail", send)
     assert not Effect.objects.exists()
     assert context.once("mail", lambda: context.once("log", lambda: "inner")) == "inner"
     assert Effect.objects.count() == 2
@@ -190,8 +197,11 @@ def test_nested_async_calls_with_the_same_name_raise_runtime_error(context):
     async def nested_once(name, func):
         return await context.aonce(name, func)
 
+    async def send():
+        await context.aonce("mail", send)
+
     with pytest.raises(RuntimeError, match="already"):
-        async_to_sync(context.aonce)("mail", nested_once, "mail", pytest.fail)
+        async_to_sync(context.aonce)("mail", send)
     assert not Effect.objects.exists()
     assert async_to_sync(context.aonce)("mail", nested_once, "log", lambda: "inner") == "inner"
     assert Effect.objects.count() == 2
@@ -199,14 +209,17 @@ def test_nested_async_calls_with_the_same_name_raise_runtime_error(context):
 
 def test_concurrent_calls_with_the_same_name_raise_runtime_error(context):
     """A second thread gets an error during the first call, and the saved result after it."""
+    calls = []
 
     def send():
         with pytest.raises(RuntimeError, match="on another thread"):
-            DatabaseThread(lambda: context.once("mail", pytest.fail)).result()
+            DatabaseThread(lambda: context.once("mail", send)).result()
+        calls.append("sent")
         return "sent"
 
     assert context.once("mail", send) == "sent"
-    assert DatabaseThread(lambda: context.once("mail", pytest.fail)).result() == "sent"
+    assert DatabaseThread(lambda: context.once("mail", send)).result() == "sent"
+    assert calls == ["sent"]
 
 
 def test_different_jobs_can_save_results_under_the_same_name():
@@ -273,7 +286,7 @@ def test_async_context_once_calls_function_once_and_saves_result(kind, context):
     first = async_to_sync(context.aonce)("mail", func, 7)
     newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
     assert async_to_sync(newer.aonce)("mail", func, 8) == first == [7]
-    assert newer.once("mail", pytest.fail) == [7]
+    assert newer.once("mail", func, 8) == [7]
     assert calls == [7]
 
 

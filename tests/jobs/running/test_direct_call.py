@@ -37,7 +37,7 @@ def create_group(context, name, fail=False):
 @task(takes_context=True)
 async def acreate_group(context, name):
     await context.aonce("group", Group.objects.acreate, name=name)
-    return (await context.aonce("group", Group.objects.acreate, name="second")).name
+    return (await context.aonce("group", Group.objects.acreate, name=name)).name
 
 
 @task(takes_context=True)
@@ -105,7 +105,8 @@ def test_direct_call_context_needs_no_database():
     assert (context.attempt, context.headers, context.results) == (1, {"tenant": 1}, [])
     assert (context.lease_lost, context.should_stop, context.deadline) == (False, False, None)
     assert context.idempotency_key != get_context.call().idempotency_key
-    assert [context.once("number", int, text) for text in "12"] == [1, 1]
+    numbers = iter([1, 2])
+    assert [context.once("number", next, numbers) for _ in range(2)] == [1, 1]
     assert "get_context" in repr(context)
 
 

@@ -1,13 +1,16 @@
-"""A mistake with a task's context causes one warning, and never changes the outcome."""
+"""A mistake with a task's context fails the job without a retry, and the nearest correct code does not."""
 
+import asyncio
 from contextlib import ExitStack, suppress
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 
-from django_pgqueue import DoNotRetry, task
+from django_pgqueue import DoNotRetry, Retry, task
+from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_idempotent, run_jobs
 from tests.support.logs import get_messages
 
@@ -76,19 +79,80 @@ def return_after_rollback(context):
     return 7
 
 
-# The result of each function, and a part of its warning.
+def repeat_with_new_lambda(context):
+    for user in (1, 2):
+        context.once("send", lambda user=user: user)
+
+
+def repeat_with_changed_dictionary(context):
+    message = {}
+    for message["to"] in (1, 2):
+        context.once("send", str, message)
+
+
+def catch_refusal(context):
+    with suppress(Exception):
+        repeat_name(context)
+
+
+def catch_refusal_and_complete(context):
+    catch_refusal(context)
+    with context.complete():
+        pass
+
+
+def replace_refusal(context):
+    catch_refusal(context)
+    raise Retry
+
+
+def return_block(context):
+    return context.complete(7)
+
+
+def fence_without_with_and_complete(context):
+    context.fence()
+    with context.complete():
+        pass
+
+
+def repeat_equal_call(context):
+    send = Mock(side_effect=["sent"])
+    return [context.once("send", partial(send, 1), {"to": [2]}, by=send) for _ in range(2)]
+
+
+def fall_back_after_failure(context):
+    with suppress(OSError):
+        context.once("send", Mock(side_effect=OSError))
+    return context.once("send", lambda: "sent")
+
+
+def choose_between_blocks(context):
+    blocks = {"last": context.complete(), "other": context.fence()}
+    with blocks["other"]:
+        return 7
+
+
+# A part of each error message.
 MISTAKES = {
-    "repeat_name": (["1", "1", "1"], "its own name"),
-    "complete_without_with": (None, "without `with`"),
-    "fence_without_with": (7, "without `with`"),
-    "return_inside_complete": (None, "completion.result = value"),
-    "return_after_complete": (None, "completion.result = value"),
-    "set_result_too_late": (None, "completion.result = value"),
+    "repeat_name": "its own name",
+    "repeat_with_new_lambda": "not a new lambda",
+    "repeat_with_changed_dictionary": "its own name",
+    "catch_refusal": "its own name",
+    "catch_refusal_and_complete": "its own name",
+    "replace_refusal": "its own name",
+    "complete_without_with": "without `with`",
+    "fence_without_with": "without `with`",
+    "return_block": "without `with`",
+    "fence_without_with_and_complete": "without `with`",
 }
 CORRECT_USES = {
     "use_distinct_names": ["1", "2", "3"],
     "retry_in_loop": "sent",
+    "repeat_equal_call": ["sent", "sent"],
+    "fall_back_after_failure": "sent",
     "enter_blocks_later": None,
+    "choose_between_blocks": 7,
     "store_and_return": 0,
     "return_after_rollback": 7,
 }
@@ -124,14 +188,36 @@ def run(request, settings):
 
 
 @pytest.mark.essential
+@pytest.mark.parametrize("each", [sync_task, async_task])
 @pytest.mark.parametrize("name", MISTAKES)
-def test_mistake_warns_once_for_each_task_and_keeps_the_outcome(run, name, caplog):
-    result, advice = MISTAKES[name]
-    assert [run(each, name) for each in (sync_task, async_task) * 2] == [result] * 4
-    for each, message in zip((sync_task, async_task), get_messages(caplog, EVENT), strict=True):
-        assert each.module_path in message
-        assert advice in message
-    assert "ada@example.com" not in caplog.text
+def test_mistake_fails_job_without_retry(name, each, caplog):
+    result = each.enqueue(name)
+    run_jobs(until_idle=True)
+    result.refresh()
+    (error,) = result.errors
+    assert (Job.objects.get().state, error.exception_class) == ("failed", DoNotRetry)
+    assert MISTAKES[name] in error.traceback
+    assert "ada@example.com" not in Job.objects.get().failures.get().message
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_mistake_raises_in_direct_call(name):
+    with pytest.raises(DoNotRetry, match=MISTAKES[name]):
+        sync_task.call(name)
+    with pytest.raises(DoNotRetry, match=MISTAKES[name]):
+        async_to_sync(async_task.acall)(name)
+
+
+@task(takes_context=True, transactional=True)
+def write_after_unentered_fence(context):
+    context.fence()
+    sync_task.enqueue("use_distinct_names")
+
+
+def test_mistake_rolls_back_transactional_task():
+    write_after_unentered_fence.enqueue()
+    assert len(run_jobs(until_idle=True).failed) == 1
+    assert Job.objects.count() == 1
 
 
 @pytest.mark.parametrize("name", CORRECT_USES)
@@ -142,26 +228,37 @@ def test_correct_use_does_not_warn(run, name, caplog):
 
 @task(takes_context=True)
 async def send_each(context, users):
-    return [await context.aonce(f"send-{user}", str, position) for position, user in enumerate(users)]
+    return [await context.aonce(f"send-{user}", sync_to_async(str), user) for user in users]
 
 
-def test_duplicate_item_in_aonce_returns_saved_value_with_warning(run, caplog):
-    assert run(send_each, ["a", "b"]) == ["0", "1"]
-    assert get_messages(caplog, EVENT) == []
-    assert run(send_each, ["a", "b", "a"]) == ["0", "1", "0"]
-    assert len(get_messages(caplog, EVENT)) == 1
+def test_duplicate_item_in_aonce_returns_saved_value(run):
+    assert run(send_each, ["a", "b", "a"]) == ["a", "b", "a"]
 
 
-@task(takes_context=True, max_attempts=1)
-def forget_with_and_raise(context):
-    context.fence()
-    raise ValueError("Task failed")  # Django raises the same error for the return value of a failed job.
+@task(takes_context=True)
+async def send_concurrently(context):
+    await asyncio.gather(
+        *(context.aonce("send", asyncio.sleep, 0, user) for user in (1, 2)), return_exceptions=True
+    )
 
 
-def test_unentered_block_warns_even_if_task_raises(run, caplog):
-    with pytest.raises(ValueError, match="Task failed"):
-        run(forget_with_and_raise)
-    assert len(get_messages(caplog, EVENT)) == 1
+def test_concurrent_calls_with_one_name_fail_job():
+    send_concurrently.enqueue()
+    run_jobs(until_idle=True)
+    assert Job.objects.values_list("state", "attempts").get() == ("failed", 1)
+
+
+@task(takes_context=True)
+def fail_before_entering_block(context):
+    block = context.complete()
+    assert context.attempt > 1
+    with block:
+        pass
+
+
+def test_error_before_entering_block_is_retried():
+    fail_before_entering_block.enqueue()
+    assert len(run_jobs(until_idle=True).done) == 1
 
 
 @task(takes_context=True)
@@ -211,10 +308,11 @@ def test_assert_idempotent_does_not_swallow_the_only_warning(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["processes", "threads"])
-def test_worker_logs_each_kind_of_mistake_once_for_each_task(harness, pool):
+def test_worker_fails_mistakes_and_runs_correct_code(harness, pool):
     paths = [sync_task.module_path, async_task.module_path]
-    results = {harness.enqueue(path, name): MISTAKES[name][0] for path in paths for name in [*MISTAKES] * 2}
-    worker = harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
-    harness.wait_all_done(len(results))
-    assert {job_id: harness.job(job_id)["result"] for job_id in results} == results
-    assert [worker.output.count(f"The task {path} ") for path in paths] == [3, 3]
+    jobs = {harness.enqueue(path, name): name for path in paths for name in [*MISTAKES, *CORRECT_USES]}
+    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
+    for job_id, name in jobs.items():
+        harness.wait_state(job_id, "failed" if name in MISTAKES else "done")
+        job = harness.job(job_id)
+        assert (job["attempts"], job["result"]) == (1, CORRECT_USES.get(name))
