@@ -2,16 +2,21 @@
 
 import asyncio
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
+from django.db.models import F
 
-from django_pgqueue import DoNotRetry, Retry, task
+from django_pgqueue import DoNotRetry, Retry, chain, task
+from django_pgqueue.jobs.running.blocks import save_late_result
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_idempotent, run_jobs
+from tests.support.jobs import claim_one
+from tests.support.leases import build_job_context
 from tests.support.logs import get_messages
 
 pytestmark = pytest.mark.django_db
@@ -43,7 +48,7 @@ def return_after_complete(context):
     return 0
 
 
-def set_result_too_late(context):
+def set_result_after_complete(context):
     with context.complete() as completion:
         pass
     completion.result = 7
@@ -153,6 +158,9 @@ CORRECT_USES = {
     "fall_back_after_failure": "sent",
     "enter_blocks_later": None,
     "choose_between_blocks": 7,
+    "return_inside_complete": 7,
+    "return_after_complete": 0,
+    "set_result_after_complete": 7,
     "store_and_return": 0,
     "return_after_rollback": 7,
 }
@@ -295,15 +303,65 @@ def test_later_attempt_and_transactional_task_do_not_warn(caplog):
 
 
 @task(takes_context=True)
-def enqueue_follow_up(context):
+def return_unsupported_value(context):
     with context.complete():
         return_from_transaction.enqueue()
-        return 7
+        return object()
 
 
-def test_assert_idempotent_does_not_swallow_the_only_warning(caplog):
-    assert_idempotent(enqueue_follow_up)
-    assert len(get_messages(caplog, EVENT)) == 1
+def test_job_stays_done_if_its_late_result_cannot_be_stored(caplog):
+    assert_idempotent(return_unsupported_value)
+    (message, *_) = get_messages(caplog, EVENT)
+    assert "completion.result" in message
+
+
+@task(takes_context=True)
+def read_results(context):
+    return context.results
+
+
+def raise_after_complete(context):
+    with context.complete():
+        pass
+    raise ValueError
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("return_inside_complete", 7), ("enter_blocks_later", None), ("raise_after_complete", None)],
+)
+def test_next_step_gets_value_returned_after_complete(name, value):
+    first, last = chain(sync_task.s(name), read_results.s()).enqueue()
+    run_jobs(until_idle=True)
+    last.refresh()
+    assert last.return_value == [value]
+    assert Job.objects.filter(pk=first.id, result__isnull=value is None).exists()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_next_step_waits_until_completed_step_returns(has_crashed):
+    first, last = chain(sync_task.s("return_inside_complete"), read_results.s()).enqueue()
+    context = build_job_context(claim_one("A"))
+    with context.complete():
+        pass
+    if has_crashed:
+        Job.objects.filter(pk=first.id).update(finished_at=F("finished_at") - timedelta(days=1))
+    job = context.claimed_job
+    with patch("django_pgqueue.jobs.running.store.time.sleep", lambda seconds: save_late_result(job, 7)):
+        results = job.store.get_prerequisite_results(job.lease._replace(job_id=int(last.id)))
+    assert results == [None if has_crashed else 7]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_late_result_is_not_saved_after_job_is_retried():
+    sync_task.enqueue("return_inside_complete")
+    context = build_job_context(claim_one("A"))
+    with context.complete():
+        pass
+    Job.objects.update(generation=2)
+    save_late_result(context.claimed_job, 7)
+    assert Job.objects.get().result is None
 
 
 @pytest.mark.slow
@@ -314,5 +372,8 @@ def test_worker_fails_mistakes_and_runs_correct_code(harness, pool):
     harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
     for job_id, name in jobs.items():
         harness.wait_state(job_id, "failed" if name in MISTAKES else "done")
-        job = harness.job(job_id)
-        assert (job["attempts"], job["result"]) == (1, CORRECT_USES.get(name))
+        if (
+            result := CORRECT_USES.get(name)
+        ) is not None:  # A value that follows complete() is saved after it.
+            harness.wait(partial(harness.job_matches, job_id, result=result), f"{name} has its result")
+        harness.assert_job(job_id, attempts=1, result=result)
