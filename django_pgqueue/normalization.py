@@ -21,6 +21,7 @@ from django.utils.functional import Promise
 from .exceptions import InvalidPayload, UnsupportedType
 
 EXTENDED_TYPES = (UUID, Decimal, datetime, date, time, timedelta)
+TYPE_TAG = "__pgqueue_type__"  # The key that marks a stored value of these types.
 SURROGATE = re.compile("[\ud800-\udfff]")
 LARGE_FLOAT = 1e16  # From here, Python writes an exponent, but the stored JSON has every digit.
 _MIN_TAG_BYTES = 38  # The object around a value of an extended type.
@@ -75,11 +76,13 @@ class Normalizer:
     """Copies values that share one size limit, such as a call's positional and keyword arguments.
 
     It counts a lower bound of their size as JSON, so the caller must still check the size of the encoded text.
+    With `keep_keys`, keys that are numbers, booleans or None are left for the JSON encoder to convert.
     """
 
-    __slots__ = ("_copies", "_extended_types", "_max_bytes", "_size")
+    __slots__ = ("_copies", "_extended_types", "_keep_keys", "_max_bytes", "_size")
 
-    def __init__(self, max_bytes: int, extended_types: bool) -> None:
+    def __init__(self, max_bytes: int, extended_types: bool, *, keep_keys: bool = False) -> None:
+        self._keep_keys = keep_keys
         self._max_bytes = max_bytes
         self._extended_types = extended_types
         self._size = 0
@@ -155,12 +158,16 @@ class Normalizer:
         self._size = size
         return copy
 
-    def _copy_dict(self, value: Mapping[Any, Any], depth: int) -> dict[str, Any]:
-        copy: dict[str, Any] = {}
+    def _copy_dict(self, value: Mapping[Any, Any], depth: int) -> dict[Any, Any]:
+        copy: dict[Any, Any] = {}
+        originals: dict[str, Any] | None = None
         size, max_bytes = self._size + 1, self._max_bytes
         for key, item in value.items():
             if type(key) is not str or not key.isascii() or "\x00" in key:
-                key = _normalize_key(key)
+                original, key = key, _normalize_key(key)
+                if self._keep_keys and not isinstance(original, str | bytes):
+                    originals = originals or {}
+                    originals[key] = original
             kind = type(item)
             if kind is str and item.isascii() and "\x00" not in item:
                 size += len(key) + len(item) + 6
@@ -184,7 +191,7 @@ class Normalizer:
                 "{} has two keys that become the same string in JSON, such as 1 and '1'"
             )
         self._size = size
-        return copy
+        return {originals.get(key, key): item for key, item in copy.items()} if originals else copy
 
     def _copy_scalar(self, value: Any) -> Any:
         if isinstance(value, str):

@@ -23,6 +23,7 @@ class Effect(models.Model):
     created_at = models.DateTimeField(_("created at"), db_default=Now())
     key = models.CharField(_("key"), max_length=MAX_EFFECT_KEY)
     result = models.JSONField(_("result"), null=True, blank=True)
+    result_layout = models.TextField(_("result layout"), null=True, blank=True, editable=False)  # noqa: DJ001 - null takes no space
 
     class Meta:
         required_db_vendor = "postgresql"

@@ -7,6 +7,7 @@ from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual
 
 from ..redaction import REDACTED
+from ..serialization import LAYOUT_KEY
 from .fields import ReadableJSONField
 
 
@@ -34,7 +35,7 @@ class HideSensitiveArguments(Func):
     # OFFSET 0 keeps the planner from inlining it. jsonb_each() would write a large value to a temporary file.
     # IN builds one hash table, whereas `@>` scans the list for each argument. IS TRUE prevents a nested loop join.
     template = f"""(
-        SELECT CASE WHEN jsonb_typeof(sensitive) = 'array' THEN document || (
+        SELECT CASE WHEN jsonb_typeof(sensitive) = 'array' THEN (document - '{LAYOUT_KEY}') || (
             CASE WHEN jsonb_typeof(args) = 'array' THEN jsonb_build_object('args', (
                 SELECT COALESCE(jsonb_agg(
                     CASE WHEN to_jsonb(place) IN (SELECT jsonb_array_elements(sensitive))

@@ -1,4 +1,4 @@
-"""The test helpers change JSON values as PostgreSQL's jsonb does."""
+"""The test helpers change JSON values as a worker does. Only headers get the key order of jsonb."""
 
 import json
 from datetime import timedelta
@@ -34,8 +34,9 @@ def test_values_are_as_postgresql_returns_them(settings, backend: str) -> None:
     settings.TASKS = {"default": {**settings.TASKS["default"], "BACKEND": f"django_pgqueue.{backend}"}}
     with connection.cursor() as cursor:
         cursor.execute("SELECT %s::jsonb::text", [json.dumps(VALUE)])
-        expected = repr(json.loads(cursor.fetchone()[0]))  # Equality ignores the order and the sign of zero.
-    assert expected != repr(VALUE)
+        headers = repr(json.loads(cursor.fetchone()[0]))  # Equality ignores the order and the sign of zero.
+    expected = repr(VALUE).replace("-0.0", "0.0")
+    assert len({headers, expected, repr(VALUE)}) == 3
     SEEN.clear()
 
     result = chain(echo.s(None), observe.using(headers=VALUE).s(VALUE, **VALUE)).enqueue().last
@@ -45,4 +46,6 @@ def test_values_are_as_postgresql_returns_them(settings, backend: str) -> None:
     SEEN.update(return_value=result.return_value, stored_args=result.args[0])
 
     assert len(SEEN) == 8
-    assert {name: repr(value) for name, value in SEEN.items()} == dict.fromkeys(SEEN, expected)
+    assert {name: repr(value) for name, value in SEEN.items()} == dict.fromkeys(SEEN, expected) | {
+        "headers": headers
+    }
