@@ -10,18 +10,20 @@ import dataclasses
 import decimal
 import hashlib
 import weakref
+from collections import deque
 from collections.abc import Callable
 from datetime import date, time, timedelta
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
-from types import MethodType
+from types import MappingProxyType, MethodType
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db.models import Model
 from django.utils.duration import duration_iso_string
+from django.utils.functional import Promise
 
 from ...log import reraise_interruption
 
@@ -30,6 +32,7 @@ _EXACT = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=deci
 # Idempotency keys are derived from these names and formats, so they must never change.
 _FORMATS: tuple[tuple[str, Any, Callable[[Any], str | bytes]], ...] = (
     ("text", str, str.__str__),
+    ("text", Promise, str),
     ("bool", bool, str),
     ("number", int, hex),
     ("number", float, lambda value: hex(int(value)) if value.is_integer() else value.hex()),
@@ -110,11 +113,15 @@ class _Reader:
 
     def _read_parts(self, value: Any, depth: int) -> bytes:
         kind, read = type(value), partial(self.read, depth=depth)
-        if issubclass(kind, list | tuple):
+        if issubclass(kind, list | tuple | deque):
             return _hash("list", b"".join(map(read, value)))
         if issubclass(kind, dict):
             items = sorted(((read(key), item) for key, item in dict.items(value)), key=lambda pair: pair[0])
             return _hash("dict", b"".join([key + read(item) for key, item in items]))
+        if kind is MappingProxyType:
+            return read(dict(value))
+        if kind is range:
+            return _hash("range", read([value.start, value.stop, value.step]))
         if issubclass(kind, set | frozenset):
             return _hash("set", b"".join(sorted(map(read, value))))
         if issubclass(kind, Model) and not value._state.adding and value.pk is not None:

@@ -1,0 +1,70 @@
+"""Tie a `PgTask.call()` to the job that makes it, so that the job's retry does not repeat its side effects.
+
+`direct_call` uses this module. The call's idempotency key is derived from the job's, and its `once()` values are saved
+with the job's own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from django.db import IntegrityError, connections
+
+from ...db.connections import in_application_transaction
+from ...log import CURRENT_JOB
+from ..idempotency import derive_key, get_job_key
+from .claimed_job import ClaimedJob, Phase
+from .context import write_side_effect_result
+from .fingerprints import take_fingerprint
+from .guards import raise_if_ended_by_shutdown
+from .reconnect import retry_while_database_unavailable
+from .usage import CURRENT_ONCE_NAME
+
+
+@dataclass(frozen=True, slots=True)
+class CallInJob:
+    """A direct call that a later attempt of `job` can recognize. `key` is its idempotency key."""
+
+    job: ClaimedJob
+    key: str
+
+    @classmethod
+    def identify(cls, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> CallInJob | None:
+        """Count a new call. Return None outside a job, or if only this process could compare the arguments.
+
+        A retry may skip some calls, so a position would give one call the key and the values of another. For the same
+        reason, the calls inside a `once()` function are counted separately.
+        """
+        job: ClaimedJob | None = CURRENT_JOB.get()
+        if job is None:
+            return None
+        digest, objects = take_fingerprint([task, args, kwargs, CURRENT_ONCE_NAME.get()])
+        if objects:
+            return None
+        return cls(job, derive_key(get_job_key(job.lease), digest.hex(), job.usage.count_direct_call(digest)))
+
+    def load_value(self, name: str) -> tuple[bool, Any]:
+        """Return whether an earlier attempt has saved a value under a name from `DirectCallContext`, and the value."""
+        raise_if_ended_by_shutdown(self.job)
+        load = partial(self.job.store.get_side_effect_result, self.job.lease, name)
+        return retry_while_database_unavailable(self.job, load)[:2]
+
+    def save_value(self, name: str, text: str | None) -> None:
+        """Save an encoded value once the caller's transactions have committed, since they may contain its effect."""
+        job = self.job
+        for connection in connections.all(initialized_only=True):
+            if in_application_transaction(connection):
+                return connection.on_commit(partial(self.save_value, name, text))
+            if connection.connection is not None and not (
+                connection.autocommit or connection.in_atomic_block
+            ):
+                return None  # A manual transaction does not report its commit.
+        # If the job's row is locked for a block on another thread, that block may be waiting for this call.
+        if not (job.is_finished or job.has_open_block or job.phase is Phase.COMPLETING):
+            with suppress(IntegrityError):  # Another thread, or an interrupted save, has saved a value.
+                write_side_effect_result(job, name, text)
+        return None
