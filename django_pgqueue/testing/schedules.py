@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from typing import cast
+from uuid import uuid4
 
 from django.db import connections
 
@@ -15,7 +16,7 @@ from ..jobs.reporting import send_task_enqueued_for_jobs
 from ..jobs.results import mark_result_as_existing_job
 from ..models import Schedule
 from ..operations.schedules import convert_scheduled_time_to_utc
-from ..policies.schedules import build_schedule_request
+from ..policies.schedules import add_occurrence_key, build_schedule_request
 from ..tasks.registry import discover_tasks, find_task
 from ..tasks.schedules import (
     ScheduleRule,
@@ -27,6 +28,8 @@ from ..tasks.schedules import (
 from .backend import ImmediateBackend
 from .memory import collect_and_run_jobs
 from .worker import exclude_from_query_count
+
+_UNSAVED_SEED = uuid4()  # For the schedules that are only declared in code.
 
 
 def fire_schedule(
@@ -62,9 +65,9 @@ def fire_schedule(
         rule = parse_schedule(row.rule, row.time_zone)
         at = _get_latest_occurrence(rule) if scheduled_for is None else scheduled_for
         task = find_task(row.task)
-        request = build_schedule_request(
-            row, task, convert_scheduled_time_to_utc(at, rule.zone), needs_workers=False
-        )
+        at = convert_scheduled_time_to_utc(at, rule.zone)
+        request = build_schedule_request(row, task, at, needs_workers=False)
+        request = add_occurrence_key(request, row.key_seed if row.pk else _UNSAVED_SEED, row.name, at)
     backend = cast(PgQueueBackend, task.get_backend())  # build_schedule_request() has checked this.
     with collect_and_run_jobs():  # With ImmediateBackend, the job runs when this block exits.
         job = backend._insert_job(request, using)
