@@ -57,7 +57,7 @@ TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.backend.PgQueueBackend",
         "QUEUES": ["default", "receipts", "reports"],
-        "OPTIONS": {"LEASE": timedelta(seconds=30), "MAX_ATTEMPTS": 5},
+        "OPTIONS": {"LEASE": timedelta(seconds=30), "MAX_ATTEMPTS": 5, "STORE_LOGS": True},
     },
 }
 

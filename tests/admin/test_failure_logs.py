@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from django.core.management import call_command
@@ -37,6 +38,16 @@ def test_failure_page_shows_lines(failure: Failure, make_staff_client: Callable[
     url = reverse(f"{FAILURES}_change", args=[failure.pk])
     assert "second &lt;b&gt;line" in make_staff_client("view_failure").get(url).content.decode()
     assert make_staff_client("view_job").get(url).status_code == 403
+
+
+def test_failure_page_says_how_to_store_lines_only_if_that_is_off(
+    failure: Failure, superuser_client: Client, settings: Any
+) -> None:
+    url = reverse(f"{FAILURES}_change", args=[failure.pk])
+    Failure.objects.update(log="")
+    assert "STORE_LOGS" not in superuser_client.get(url).text
+    settings.TASKS = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"]}}
+    assert "STORE_LOGS" in superuser_client.get(url).text
 
 
 def test_lists_do_not_load_lines(failure: Failure, superuser_client: Client) -> None:

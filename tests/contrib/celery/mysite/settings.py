@@ -48,7 +48,13 @@ TEMPLATES = [
         },
     }
 ]
-TASKS = {"default": {"BACKEND": "django_pgqueue.backend.PgQueueBackend", "QUEUES": [], "OPTIONS": {}}}
+TASKS = {
+    "default": {
+        "BACKEND": "django_pgqueue.backend.PgQueueBackend",
+        "QUEUES": [],
+        "OPTIONS": {"STORE_LOGS": True},
+    }
+}
 
 CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
 CELERY_RESULT_BACKEND = "django-db"
