@@ -149,12 +149,12 @@ def test_report_works_without_time_zone_support(incident: None) -> None:
     assert datetime.fromisoformat(json.loads(run_status("--json"))["at"]).tzinfo is None
 
 
-def test_report_names_privilege_needed_to_see_oldest_transaction() -> None:
+def test_report_says_that_oldest_transaction_is_not_visible() -> None:
     data = operations.overview()
     hidden = OldestDatabaseSnapshot(
         holder="", name="", since=None, transactions=0, all_sessions_visible=False
     )
-    assert "SNAPSHOT  unknown (requires pg_read_all_stats)" in render_report_sections(
+    assert "SNAPSHOT  unknown (not visible to this role)" in render_report_sections(
         build_report_sections(replace(data, snapshot=hidden), []), 80
     )
     visible = replace(hidden, holder="session", name="42 shop psql", since=data.at - MINUTE, transactions=7)

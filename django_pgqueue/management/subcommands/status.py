@@ -318,7 +318,7 @@ def _build_reclaimed_jobs_section(reruns: list[ReclaimedJob], now: datetime) -> 
 
 
 def _describe_oldest_database_snapshot(snapshot: OldestDatabaseSnapshot, now: datetime) -> str:
-    unknown = "unknown (requires pg_read_all_stats)"
+    unknown = "unknown (not visible to this role)"
     if not snapshot.holder:
         return "none" if snapshot.all_sessions_visible else unknown
     count = snapshot.transactions
