@@ -30,6 +30,11 @@ def get_app_name() -> str | None:
     return os.environ.get("CELERY_APP") or getattr(settings, "CELERY_APP", None)
 
 
+def get_annotations_setting() -> Any:
+    """Return the CELERY_TASK_ANNOTATIONS setting, which Celery reads only if its app has that namespace."""
+    return getattr(settings, "CELERY_TASK_ANNOTATIONS", None)
+
+
 def get_app() -> Any:
     """Return the Celery app that CELERY_APP names, or else the current app once the project's tasks are imported."""
     name = get_app_name()
