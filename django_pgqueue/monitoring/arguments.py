@@ -23,8 +23,9 @@ from ..models import Job
 from ..models.payloads import HideSensitiveArguments, build_payload_text_expression
 from ..redaction import REDACTED, hide_sensitive_arguments, redact_payload, redact_secrets
 from ..serialization import parse_json_for_display
-from ..tasks.parameter_names import get_parameters, has_secret_parameter, name_positional_arguments
+from ..tasks.parameter_names import get_parameters
 from ..tasks.registry import find_task_or_none
+from ..tasks.stored_secrets import hide_and_name_arguments
 
 BATCH_SIZE = 2_000
 # Larger payloads are fetched one at a time, to limit the memory that a batch uses.
@@ -36,7 +37,10 @@ _PYTHON_CONSTANTS = {"True": "true", "False": "false", "None": "null"}
 class JobValueReader:
     """Parses and redacts stored JSON. Use one for each request or command, because it remembers missing tasks."""
 
-    def __init__(self, redact: Callable[[Any], Any] = redact_secrets) -> None:
+    def __init__(
+        self, redact: Callable[[Any], Any] = redact_secrets, *, trust_keywords: bool = False
+    ) -> None:
+        self._trust_keywords = trust_keywords  # Whether to show the keyword arguments of an unknown task.
         self._redact = redact
         self._find_task = cache(find_task_or_none)
 
@@ -56,26 +60,16 @@ class JobValueReader:
                 _as_dict(value.get("kwargs")).pop(CELERY_MESSAGE_ARGUMENT, None)
         return value if task is None else self._name_arguments(task, value)
 
-    def has_parameter(self, task: str, name: str) -> bool:
-        """Return whether this process knows the task, and the task has a parameter with this name."""
-        return name in get_parameters(self._find_task(task))
+    def may_have_parameter(self, task: str, name: str) -> bool:
+        """Return whether the task has a parameter with this name, or this process does not know the task."""
+        found = self._find_task(task)
+        return found is None or name in get_parameters(found)
 
     def _name_arguments(self, task: str, payload: Any) -> Any:
         callback = payload.get("on_failure") if isinstance(payload, dict) else None
         if isinstance(callback, dict) and isinstance(callback.get("task"), str) and "payload" in callback:
             callback["payload"] = self._name_arguments(callback["task"], callback["payload"])
-        named = name_positional_arguments(task, payload, find_task=self._find_task)
-        args = _as_dict(payload).get("args")
-        if (
-            named is payload
-            and args
-            and isinstance(args, list)
-            and has_secret_parameter(self._find_task(task))
-        ):
-            return payload | {
-                "args": [REDACTED] * len(args)
-            }  # The signature has changed, so any may be the secret.
-        return named
+        return hide_and_name_arguments(task, payload, self._find_task, trust_keywords=self._trust_keywords)
 
 
 class StoredJob(NamedTuple):
@@ -180,7 +174,7 @@ class NameValueMatcher:
                     continue
                 if item.name in kwargs or not isinstance(args, list):
                     return False
-                is_hidden = REDACTED in args and self._reader.has_parameter(job.task, item.name)
+                is_hidden = REDACTED in args and self._reader.may_have_parameter(job.task, item.name)
                 if not (is_hidden or any(map(item.accepts, args))):
                     return False
                 is_match = False

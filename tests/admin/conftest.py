@@ -13,6 +13,7 @@ from django.utils import timezone
 from django_pgqueue.compat import is_task
 from django_pgqueue.models import Job
 from tests.admin.paths import JOBS
+from tests.support.known_tasks import define_task
 
 
 @pytest.fixture(autouse=True)
@@ -31,8 +32,9 @@ def discover_test_tasks(settings: Any, request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture
-def make_job(db: None) -> Callable[..., Job]:
+def make_job(db: None, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Job]:
     """Return a function that makes a job in `state`, with the columns that this state needs."""
+    define_task(monkeypatch)
 
     def make(state: str = "ready", **fields: Any) -> Job:
         now = timezone.now()

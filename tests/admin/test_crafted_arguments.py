@@ -18,6 +18,7 @@ from django_pgqueue.operations.enqueue import CannotEnqueue, enqueue_task
 from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
 from tests.admin.paths import JOBS
 from tests.admin.search import search_jobs
+from tests.support.known_tasks import define_task
 
 MakeJob = Callable[..., Job]
 # Each timed input takes a fraction of a second, and would take over ten if the work were quadratic.
@@ -81,7 +82,8 @@ def test_any_name_that_contains_password_is_secret(name: str) -> None:
     assert is_secret(name)
 
 
-def test_only_the_payload_and_its_callback_are_passed_to_redact() -> None:
+def test_only_the_payload_and_its_callback_are_passed_to_redact(monkeypatch: pytest.MonkeyPatch) -> None:
+    define_task(monkeypatch, "shop.tasks.receive")
     body: Any = {"args": [], "kwargs": {}, "on_failure": {"payload": {}, "headers": {}}}
     for _ in range(95):
         body = {"headers": body}
@@ -93,7 +95,7 @@ def test_only_the_payload_and_its_callback_are_passed_to_redact() -> None:
         seen.append(value)
         return value
 
-    JobValueReader(redact).read(json.dumps(payload), task="gone.tasks.receive")
+    JobValueReader(redact).read(json.dumps(payload), task="shop.tasks.receive")
     assert len(seen) == 3
     assert seen == [callback["payload"], callback["headers"], payload]
     seen.clear()
@@ -113,10 +115,11 @@ def test_argument_cannot_break_a_redact_method_that_expects_a_call(
     assert search_jobs(superuser_client, "headers") == [job.pk]
 
 
-def test_data_cannot_hide_itself_from_operators() -> None:
+def test_data_cannot_hide_itself_from_operators(monkeypatch: pytest.MonkeyPatch) -> None:
+    define_task(monkeypatch, "shop.tasks.receive")
     data = {"args": ["visible"], "sensitive": [0]}
     payload = {"args": [], "kwargs": {"body": data}}
-    assert JobValueReader().read(json.dumps(payload), task="gone.tasks.receive") == payload
+    assert JobValueReader().read(json.dumps(payload), task="shop.tasks.receive") == payload
     assert JobValueReader().read(json.dumps(data)) == data
 
 

@@ -23,6 +23,7 @@ from tests.admin.factories import build_payload
 from tests.admin.helpers import capture_queries, get_form_data, get_page_text, get_row_cells
 from tests.admin.paths import JOBS
 from tests.admin.search import search_jobs
+from tests.support.known_tasks import define_task
 
 MakeJob = Callable[..., Job]
 
@@ -85,7 +86,11 @@ def test_search_finds_nested_and_escaped_arguments(superuser_client: Client, mak
     assert search_jobs(superuser_client, "kwargs") == []
 
 
-def test_search_matches_every_word_and_quoted_phrase(superuser_client: Client, make_job: MakeJob) -> None:
+def test_search_matches_every_word_and_quoted_phrase(
+    superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    define_task(monkeypatch, "shop.send_invoice")
+    define_task(monkeypatch, "shop.send_reminder")
     job = make_job("failed", task="shop.send_invoice", payload=build_payload(42, "Ada Lovelace"))
     other = make_job(task="shop.send_reminder", payload=build_payload(421, "Lovelace, Ada"))
     Failure.objects.create(job=job, generation=1, kind="error", message="The mailbox is full")

@@ -180,8 +180,8 @@ def test_operator_is_warned_about_arguments_without_names(
         superuser_client.get(f"{JOBS}?q=customer_id=4"),
         select_all(superuser_client, "?q=customer_id=4"),
     ):
-        assert "1 job is left out" in get_page_text(page)
-    assert "Left out 1 job of gone.tasks.export" in run_jobs_command("cancel", "--where", "customer_id=4")[1]
+        assert "2 jobs are left out" in get_page_text(page)  # Both values are hidden.
+    assert "Left out 2 jobs of gone.tasks.export" in run_jobs_command("cancel", "--where", "customer_id=4")[1]
     assert Job.objects.get(state="cancelled").task == export.module_path
 
 

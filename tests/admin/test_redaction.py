@@ -15,6 +15,7 @@ from django_pgqueue.redaction import REDACTED, is_secret, redact_secrets
 from tests.admin.paths import JOBS
 from tests.admin.search import search_jobs
 from tests.support.commands import run_jobs_command
+from tests.support.known_tasks import define_task
 
 SECRET_NAMES = """
 password passwd db_pass userPassword PASSWORDS pwd passphrase api_key apiKey X-API-Key APIKey apikey
@@ -90,10 +91,13 @@ def test_url_keys_are_redacted_without_losing_an_entry() -> None:
 
 
 @pytest.mark.django_db
-def test_secret_in_url_key_is_neither_shown_nor_matched(superuser_client: Client) -> None:
+def test_secret_in_url_key_is_neither_shown_nor_matched(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    define_task(monkeypatch, "shop.t")
     hooks = {"https://a/?sig=hunter2": "first", "https://a/?sig=hunter3": "second"}
     call = {"args": [], "kwargs": {"hooks": hooks}}
-    job = Job.objects.create(task="t", payload=call, headers=hooks, result=hooks)
+    job = Job.objects.create(task="shop.t", payload=call, headers=hooks, result=hooks)
     schedule = Schedule.objects.create(name="s", task="t", rule="0 3 * * *", arguments=call)
     urls = [f"{JOBS}{job.pk}/change/", f"/admin/django_pgqueue/schedule/{schedule.pk}/change/"]
     for column in ("payload", "headers", "result"):
@@ -135,6 +139,7 @@ def test_redacting_long_strings_is_fast(text: str) -> None:
 def test_schedule_arguments_are_redacted(
     make_staff_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    define_task(monkeypatch, "shop.tasks.x")
     row = Schedule.objects.create(
         name="s", task="shop.tasks.x", rule="0 3 * * *", arguments={"args": ["marker"], "kwargs": {}}
     )

@@ -26,6 +26,7 @@ from testproject.lab.queue_invariants import find_violations
 from tests.admin.helpers import get_page_text
 from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one, new_job, new_jobs
+from tests.support.known_tasks import define_task
 
 pytestmark = pytest.mark.django_db
 
@@ -54,8 +55,14 @@ def test_search_finds_an_external_id_without_a_scan(superuser_client: Client, mo
     assert list_jobs(superuser_client, "?q=evt-1&state=failed") == []
 
 
-def test_search_for_a_number_also_finds_arguments(superuser_client: Client) -> None:
-    ids = [new_job(headers={"external_id": "987654"}), new_job(payload={"args": [987654], "kwargs": {}})]
+def test_search_for_a_number_also_finds_arguments(
+    superuser_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    define_task(monkeypatch)
+    ids = [
+        new_job(headers={"external_id": "987654"}),
+        new_job(task="shop.tasks.send_receipt", payload={"args": [987654], "kwargs": {}}),
+    ]
     assert list_jobs(superuser_client, "?q=987654") == ids[::-1]
 
 

@@ -256,7 +256,10 @@ def test_sensitive_arguments_are_hidden_and_read_only(
     schedule = create_schedule(task=task_path, arguments=arguments)
     url = get_schedule_url(schedule)
     page = superuser_client.get(url).content.decode()
-    assert "main-vault" in page and "hunter2" not in page
+    assert "hunter2" not in page
+    assert ("main-vault" in page) == (
+        task_path == unlock.module_path
+    )  # Without the task, it may be a password.
     data = build_form_data(superuser_client, url, task=clean.module_path, rule="0 4 * * *")
     assert superuser_client.post(url, data).status_code == 302
     schedule.refresh_from_db()

@@ -13,6 +13,7 @@ from django_pgqueue.models import Job
 from tests.admin.factories import build_payload
 from tests.admin.paths import JOBS
 from tests.admin.search import BROADER, run_shown_command
+from tests.support.known_tasks import define_task
 
 pytestmark = pytest.mark.django_db
 MakeJob = Callable[..., Job]
@@ -20,6 +21,7 @@ MakeJob = Callable[..., Job]
 
 @pytest.fixture(autouse=True)
 def stop_after_one_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    define_task(monkeypatch, "shop.t")
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))
     monkeypatch.setattr(search, "monotonic", iter(range(0, 10**6, 3600)).__next__)
 
@@ -62,7 +64,7 @@ def test_command_keeps_the_filters(state: str, superuser_client: Client, make_jo
 def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
     query: dict[str, Any], superuser_client: Client
 ) -> None:
-    Job.objects.bulk_create(Job(task="t", queue="a,b", payload=build_payload(a=1)) for _ in range(60))
+    Job.objects.bulk_create(Job(task="shop.t", queue="a,b", payload=build_payload(a=1)) for _ in range(60))
     page = superuser_client.get(JOBS, {"q": "a=1", **query})
     assert len(run_shown_command(page)) == 60
     assert (BROADER in page.text) == bool(query)
@@ -71,7 +73,7 @@ def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
 def test_command_lists_all_matches_although_the_search_found_none(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
-    Job.objects.bulk_create(Job(task="t", payload=build_payload(a=1)) for _ in range(60))
+    Job.objects.bulk_create(Job(task="shop.t", payload=build_payload(a=1)) for _ in range(60))
     make_job()
     assert len(run_shown_command(superuser_client.get(JOBS, {"q": "a=1"}))) == 60
 

@@ -26,6 +26,7 @@ def build_payload(secret: str) -> dict[str, Any]:
         "args": ["grace", secret],
         "kwargs": {"body": {"text": secret}, "to": "ada@example.com"},
         "sensitive": [1, "body"],
+        "secret_positions": [],
         "on_failure": {"payload": callback},
     }
 

@@ -10,6 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Failure, Job, LimitState, Schedule, Worker
 from tests.support.incident import BEHIND, DEAD, SAME_FAILURES, STUCK, SYNC, UNSERVED, Incident
+from tests.support.known_tasks import define_task
 
 from .checker import DESKTOP, PHONE, PageChecker
 
@@ -90,8 +91,9 @@ def test_nightly_job_that_failed_two_hours_ago_is_on_first_screen(checker: PageC
 
 
 def test_failed_job_is_found_by_email_address_in_its_arguments(
-    sample_incident: Incident, checker: PageChecker
+    sample_incident: Incident, checker: PageChecker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    define_task(monkeypatch, SYNC)
     page, job_id, email = checker.page, sample_incident.one_of_the_failed, "grace@example.com"
     Job.objects.filter(pk=job_id).update(payload={"args": [], "kwargs": {"to": email}})
     checker.open("/admin/django_pgqueue/")

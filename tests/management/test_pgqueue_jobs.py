@@ -16,6 +16,7 @@ from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection
 from testproject import consumer
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
+from tests.support.known_tasks import define_task
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -39,8 +40,11 @@ def create_failed_job(**columns: Any) -> int:
 
 
 @pytest.mark.essential
-def test_list_prints_table_and_hides_payload_by_default() -> None:
-    first = new_job(queue="emails", payload={"args": ["secret"], "kwargs": {}})
+def test_list_prints_table_and_hides_payload_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    define_task(monkeypatch)
+    first = new_job(
+        task="shop.tasks.send_receipt", queue="emails", payload={"args": ["secret"], "kwargs": {}}
+    )
     second = new_job(task="evil\ntask")
     lines = run_command("list").splitlines()
     assert lines[0].split() == ["ID", "STATE", "ATTEMPTS", "ENQUEUED", "DUE", "QUEUE", "TASK"]
@@ -60,6 +64,7 @@ def test_list_hides_sensitive_arguments_and_likely_secrets(options: tuple[str, .
         "args": ["hunter2", "grace"],
         "kwargs": kwargs,
         "sensitive": [0, "body"],
+        "secret_positions": [],
         "on_failure": callback,
     }
     new_job(payload=payload, headers={"token": "hunter2", "tenant": "acme"})

@@ -10,6 +10,7 @@ from django.utils import timezone
 from django_pgqueue import operations
 from django_pgqueue.models import Worker
 from tests.support.jobs import new_job
+from tests.support.known_tasks import define_task
 
 pytestmark = pytest.mark.django_db
 TASK = f"{'package.' * 20}send_mail"
@@ -25,7 +26,8 @@ TASK = f"{'package.' * 20}send_mail"
     ],
     ids=lambda value: value[:20],
 )
-def test_list_prints_long_names_in_full(command: str, expected: str) -> None:
+def test_list_prints_long_names_in_full(command: str, expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    define_task(monkeypatch, TASK)
     names = {"task": TASK, "queue": "q" * 100}
     new_job(id=2**63 - 1, state="scheduled", run_after=timezone.now() + timedelta(days=1), **names)
     new_job(state="blocked", limit_key="k", payload={"args": ["x" * 500], "kwargs": {}}, **names)

@@ -40,6 +40,54 @@ def test_arguments_are_readable_and_secrets_are_hidden(site: Site, serializer: s
     assert site.wait_for_result(celery_id) == ("SUCCESS", ["Lovelace", "card-number", "open-sesame", None])
 
 
+@pytest.mark.parametrize(
+    "call", ["['Lovelace', 'card-number', 'open-sesame']", "['Lovelace'], {'card': 'card-number'}"]
+)
+def test_secrets_are_hidden_if_the_sender_lacks_the_task(site: Site, key: str, call: str) -> None:
+    site.run(
+        "with mock.patch.dict(app.tasks):\n"
+        "    del app.tasks['mysite.tasks.charge']\n"
+        f"    app.send_task('mysite.tasks.charge', {call}, task_id=key)\n"
+        "key",
+        key=key,
+    )
+
+    for text in describe_everywhere(site, key):
+        assert "Lovelace" in text and "card-number" not in text and "open-sesame" not in text
+
+
+def test_arguments_are_hidden_only_if_neither_sender_nor_admin_has_the_task(site: Site, key: str) -> None:
+    site.run(
+        "app.send_task('elsewhere', ['first'], {'b': 'second-value'}, task_id=key, queue='unserved').id",
+        key=key,
+    )
+    known = site.run("describe.apply_async(['first-value']).id")
+    (job,) = site.wait_for_jobs(known)
+
+    assert not any("second-value" in text for text in site.run("[pgqueue('jobs', 'list', '--payload')]"))
+    assert "first-value" in site.run(
+        "with mock.patch.dict(app.tasks):\n"
+        "    del app.tasks['mysite.tasks.describe']\n"
+        "    output = pgqueue('jobs', 'list', id, '--payload')\n"
+        "output",
+        id=str(job.id),
+    )
+
+
+def test_extended_result_omits_only_the_arguments_of_a_sensitive_task(new_site: Callable[..., Site]) -> None:
+    site = new_site("CELERY_RESULT_EXTENDED = True")
+    site.start_worker()
+    ids = site.run("[charge.delay('Lovelace', 'card-number').id, add.delay(1, 2).id]")
+    for celery_id in ids:
+        site.wait_for_result(celery_id)
+
+    assert site.run(
+        "from django_celery_results.models import TaskResult\n"
+        "[TaskResult.objects.get(task_id=each).task_args for each in ids]",
+        ids=ids,
+    ) == ['"********"', '"(1, 2)"']
+
+
 def test_message_is_not_listed_as_an_argument(site: Site, key: str) -> None:
     site.run("add.apply_async([1, 2], task_id=key).id", key=key)
 

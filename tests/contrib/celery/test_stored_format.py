@@ -32,7 +32,7 @@ def build_payload(message: object) -> dict:
 
 def test_payload_keeps_its_format(site: Site) -> None:
     (job,) = site.wait_for_jobs(site.run("add.delay(1, 2).id"))
-    assert job.payload == build_payload(ANY)
+    assert job.payload == build_payload(ANY) | {"secret_positions": []}
 
 
 def test_headers_keep_their_format(site: Site, key: str) -> None:
