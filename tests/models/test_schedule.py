@@ -1,10 +1,14 @@
-"""Tests for validating a `Schedule` outside the queue's admin."""
+"""Tests for validating and saving a `Schedule` outside the queue's admin."""
+
+from collections.abc import Callable
+from datetime import timedelta
 
 import pytest
 from django.core.exceptions import ValidationError
 from django.forms import modelform_factory
 
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import Job, Schedule
+from tests.support.schedules import NIGHTLY, create_schedule, now, run_scheduler
 
 pytestmark = pytest.mark.django_db
 
@@ -34,3 +38,50 @@ def test_model_form_validates_only_its_own_fields(data: dict[str, str], invalid_
     saved_without_validation = Schedule.objects.create(name="report", rule="never", time_zone="Mars")
     form = modelform_factory(Schedule, fields=list(data))(data, instance=saved_without_validation)
     assert list(form.errors.get_json_data()) == invalid_fields
+
+
+def refresh(schedule: Schedule, **options: object) -> Schedule:
+    schedule.refresh_from_db(**options)
+    return schedule
+
+
+@pytest.mark.parametrize(
+    "load",
+    [
+        pytest.param(lambda created: created, id="created"),
+        pytest.param(lambda created: Schedule.objects.get(), id="fetched"),
+        pytest.param(lambda created: refresh(Schedule(pk=created.pk)), id="refreshed"),
+        pytest.param(
+            lambda created: refresh(Schedule.objects.only("name").get(), fields=["next_run_at"]),
+            id="deferred",
+        ),
+        pytest.param(
+            lambda created: Schedule(pk=created.pk, name="s", task=NIGHTLY, rule="every day"), id="built"
+        ),
+    ],
+)
+def test_saving_a_stale_schedule_keeps_its_runs(load: Callable[[Schedule], Schedule]) -> None:
+    schedule = load(create_schedule(rule="every day", next_run_at=now()))
+    run_scheduler()
+    runs = Schedule.objects.values("next_run_at", "last_run_at", "last_job_id").get()
+    for what in ("first", "second"):
+        schedule.arguments = {"args": [what], "kwargs": {}}
+        schedule.save()
+        run_scheduler()
+        assert Schedule.objects.get(**runs).arguments["args"] == [what]
+    assert Job.objects.count() == 1
+
+
+def test_save_writes_a_next_run_that_the_caller_has_set() -> None:
+    schedule = create_schedule(next_run_at=now())
+    for value in (now() + timedelta(days=1), None, schedule.next_run_at):
+        schedule.next_run_at = value
+        schedule.save()
+        assert Schedule.objects.get().next_run_at == value
+
+
+def test_saving_a_deleted_schedule_inserts_it_again() -> None:
+    schedule = create_schedule(next_run_at=now())
+    Schedule.objects.all().delete()
+    schedule.save()
+    assert Schedule.objects.get().next_run_at == schedule.next_run_at
