@@ -2,15 +2,26 @@
 
 from collections.abc import Callable
 from datetime import timedelta
+from typing import Any
 
 import pytest
 from django.core.exceptions import ValidationError
 from django.forms import modelform_factory
 
+from django_pgqueue import JobContext, task
 from django_pgqueue.models import Job, Schedule
 from tests.support.schedules import NIGHTLY, create_schedule, now, run_scheduler
 
 pytestmark = pytest.mark.django_db
+
+
+@task(takes_context=True)
+def report(context: JobContext, days: int) -> None: ...
+
+
+@pytest.fixture
+def discover_report(settings: Any) -> None:
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"TASK_MODULES": [__name__]}}}
 
 
 def test_full_clean_reports_invalid_rule_and_time_zone_beside_other_errors() -> None:
@@ -85,3 +96,48 @@ def test_saving_a_deleted_schedule_inserts_it_again() -> None:
     Schedule.objects.all().delete()
     schedule.save()
     assert Schedule.objects.get().next_run_at == schedule.next_run_at
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"args": [], "kwargs": {"days": 1, "hours": 1}}, "unexpected keyword argument 'hours'"),
+        ({"args": [1, 2]}, "too many positional arguments"),
+        ({}, "missing a required argument: 'days'"),
+        ({"days": 1}, "Write the arguments as"),
+        ({"args": "1"}, "Write the arguments as"),
+        ([1], "Write the arguments as"),
+    ],
+)
+@pytest.mark.usefixtures("discover_report")
+def test_full_clean_refuses_arguments_that_the_task_lacks(arguments: object, message: str) -> None:
+    with pytest.raises(ValidationError, match=message) as error:
+        Schedule(name="s", task=report.module_path, rule="never", arguments=arguments).full_clean()
+    assert error.value.message_dict.keys() == {"arguments", "rule"}
+
+
+@pytest.mark.parametrize("path", [report.module_path, "only_workers.tasks.report"])
+@pytest.mark.parametrize(
+    "arguments", [{"args": (1,)}, {"args": [], "kwargs": {"days": 1}, "sensitive": ["days"]}]
+)
+@pytest.mark.usefixtures("discover_report")
+def test_full_clean_accepts_a_valid_call_and_an_unknown_task(path: str, arguments: object) -> None:
+    Schedule(name="s", task=path, rule="@daily", arguments=arguments).full_clean()
+
+
+@pytest.mark.parametrize(
+    ("data", "invalid_fields"),
+    [
+        ({"task": report.module_path}, ["task"]),
+        ({"arguments": "{}"}, ["arguments"]),
+        ({"rule": "@daily"}, []),
+    ],
+)
+@pytest.mark.usefixtures("discover_report")
+def test_model_form_checks_the_call_only_if_it_edits_it(
+    data: dict[str, str], invalid_fields: list[str]
+) -> None:
+    form = modelform_factory(Schedule, fields=list(data))(
+        data, instance=create_schedule(task=report.module_path)
+    )
+    assert list(form.errors) == invalid_fields
