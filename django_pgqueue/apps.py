@@ -55,8 +55,11 @@ def sync_schedules_after_migrate(
 
     if not router.allow_migrate_model(using, Schedule):
         return  # For example, django-tenants has migrated a tenant's schema, possibly in a process with old code.
-    if apps is not None and Schedule._meta.label not in {model._meta.label for model in apps.get_models()}:
-        return  # The migration target precedes the creation of the schedule table.
+    if apps is not None and not any(
+        model._meta.label == Schedule._meta.label and len(model._meta.fields) == len(Schedule._meta.fields)
+        for model in apps.get_models()
+    ):
+        return  # The migration target precedes the creation of the schedule table, or of one of its columns.
     try:
         sync_result = sync_schedules(using=using)
     except (DatabaseError, ValueError) as error:

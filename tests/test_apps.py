@@ -44,8 +44,9 @@ def test_schedule_sync_is_skipped_on_reverse_migration_or_missing_table(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     sync_schedules_after_migrate(using="default", plan=[("the newest", True)])
-    before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=False).apps
-    sync_schedules_after_migrate(using="default", apps=before)
+    for at_end in (False, True):
+        before = MigrationLoader(None).project_state(("django_pgqueue", "0001_initial"), at_end=at_end).apps
+        sync_schedules_after_migrate(using="default", apps=before)
     assert not Schedule.objects.exists()
     assert not [record for record in caplog.records if record.name == "django_pgqueue"]
 

@@ -24,6 +24,7 @@ class Worker(models.Model):
         child_memory_mb: The resident memory of the largest child, or None if the worker has no children.
         max_memory_mb: The worker's `--max-memory`, which a process pool applies to each child.
         unknown_tasks: The tasks with waiting jobs that the worker has failed to import.
+        schedules: The versions of the schedules that the worker's code declares, or None until it has reported them.
     """
 
     id = models.CharField(_("id"), max_length=200, primary_key=True)
@@ -48,6 +49,7 @@ class Worker(models.Model):
     drain_requested_at = models.DateTimeField(_("drain requested at"), null=True, blank=True)
     drain_requested_by = models.TextField(_("drain requested by"), blank=True, default="", db_default="")
     unknown_tasks = TextArrayField(_("unknown tasks"), default=list, db_default=Value("{}"), blank=True)
+    schedules = models.JSONField(_("schedules"), null=True, blank=True, editable=False)
 
     class Meta:
         required_db_vendor = "postgresql"

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.nightly
 BASE = f"/admin/{APP}/"
 HOUR = timedelta(hours=1)
 # The queue parses these columns, so they must not be converted.
-PARSED_COLUMNS = {"rule", "time_zone", "declared"}
+PARSED_COLUMNS = {"rule", "time_zone", "next_run_zone", "declared"}
 # Text that is the same in every language: the time zone, queue names, commands, and words that Django does
 # not translate.
 UNTRANSLATED_TERMS = re.compile(
