@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pickle
-from datetime import timedelta
+from datetime import UTC, date, datetime, timedelta
 from functools import wraps
 from importlib import import_module
+from itertools import product
 from typing import Any
+from uuid import UUID
 
 import django
 import pytest
@@ -14,7 +16,7 @@ from django.db import transaction
 
 from django_pgqueue import Limit, task
 from django_pgqueue.compat import TASKS_PACKAGE, InvalidTask
-from django_pgqueue.tasks.arguments import build_unique_or_limit_key
+from django_pgqueue.tasks.arguments import build_unique_or_limit_key, may_produce_key
 
 
 @task
@@ -180,3 +182,55 @@ def test_shared_key_and_key_passed_to_using_can_name_a_parameter() -> None:
     for each in (result.task, own_limit.get_result(result.id).task):
         copy = pickle.loads(pickle.dumps(each)).using(run_after=timedelta(0))
         assert (copy.unique_key, copy.limit) == ("tenant", "tenant")
+
+
+@task
+def export(a: Any = "", b: Any = "", c: Any = "") -> None: ...
+
+
+def build_key(template: str, *values: Any) -> str | None:
+    return build_unique_or_limit_key(template, export, values, {})
+
+
+@pytest.mark.parametrize("template", ["{a}-{b}", "x{a}{b}", "x{a}--{b}-", "{a}-{b}:{c}", "{a}-{b}-{a}"])
+def test_different_values_never_give_the_same_key(template: str) -> None:
+    texts = ["", "-", "--", "a", "a-", "-a", "a-a", "a:a", "-1", "1", "a\n", "a~1,1", "a~3,1", "a-a~3,1"]
+    texts += ["2027", "2027-01", "2027-01-05", "01-05-a", "05-a"]
+    calls = list(product(texts, repeat=3 if "{c}" in template else 2))
+    assert len({build_key(template, *call) for call in calls}) == len(calls)
+
+
+@pytest.mark.parametrize(
+    ("template", "values"),
+    [
+        ("order-{a}", ["a-b~1,2"]),
+        ("{a}-{b}", ["acme", "corp-q1"]),
+        ("{a}:{b}", ["acme-corp", "https://example.com/"]),
+        ("{a}-{b}", [UUID(int=7), UUID(int=8)]),
+        ("{a}-{b}-{c}", [date(2027, 1, 5), -1, "a-b"]),
+        ("{a}:{b}", [datetime(2027, 1, 5, 6, tzinfo=UTC), 7]),
+        ("{a}-{a}", ["a-b"]),
+    ],
+)
+def test_unambiguous_key_is_the_plain_text(template: str, values: list[Any]) -> None:
+    assert build_key(template, *values) == template.format(**dict(zip("abc", values, strict=False)))
+
+
+def test_ambiguous_key_ends_with_the_lengths_of_its_values() -> None:
+    assert build_key("{a}-{b}", "acme-corp", "q1") == "acme-corp-q1~9,2"
+    assert may_produce_key("{a}-{b}.csv", "acme-corp-q1.csv~9,2")
+
+
+def test_ambiguous_keys_of_the_maximum_length_stay_valid_and_different() -> None:
+    keys = {build_key("{a}-{b}", "a-b", "c" * 250 + end) for end in "de"}
+    assert [len(key or "") for key in keys] == [255, 255]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("on_duplicate", ["existing", "replace"])
+def test_calls_whose_values_give_the_same_text_are_not_duplicates(on_duplicate: Any) -> None:
+    unique = export.using(unique_key="{a}-{b}", on_duplicate=on_duplicate)
+    calls = [("acme-corp", "q1"), ("acme", "corp-q1")]
+    ids = [int(unique.enqueue(*call).id) for call in calls]
+    assert len(set(ids)) == 2
+    assert list(unique.enqueue_many(calls).ids) == ids
