@@ -1,6 +1,7 @@
 """The queue works in projects whose settings differ from those of the test project."""
 
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -354,3 +355,54 @@ def test_backend_that_remembers_its_search_path_uses_it_in_every_job(project: Pr
     project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
 
     assert project.sql("SELECT result FROM django_pgqueue_job") == [("north",)] * 3
+
+
+UNIQUE_KEY_TASKS = """
+    @task(unique_key="order-{order_id}")
+    def invoice(order_id, amount=0): ...
+
+    @task(unique_key=lambda key: key)
+    def keyed(key): ...
+"""
+UNIQUE_KEY_CALLS = """
+        from asgiref.sync import async_to_sync
+        from django_pgqueue.testing import assert_enqueued
+        from mysite.tasks import *
+
+        for amount, schema in enumerate(["north", "south", "public"]):
+            with in_schema(schema):
+                first = invoice.enqueue(1, amount)
+                assert not first.existing
+                assert async_to_sync(invoice.aenqueue)(1).id == invoice.enqueue_many([1])[0].id == first.id
+                assert invoice.using(on_duplicate="replace").enqueue(1, amount).id == first.id
+                assert_enqueued(invoice.using(unique_key="order-1"), 1, amount)
+                assert invoice.get_result(first.id).task.unique_key == "order-{order_id}"
+                result = keyed.enqueue("k")
+                assert keyed.get_result(result.id).task.enqueue("k").id == result.id
+                assert not keyed.enqueue("k" * 255).existing
+                assert not keyed.enqueue("[north] k").existing
+"""
+
+
+@pytest.mark.parametrize("library", ["django_tenants", "django_pgschemas"])
+def test_tenants_do_not_share_unique_keys(project: Project, library: str) -> None:
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    project.append("mysite/tasks.py", UNIQUE_KEY_TASKS)
+    if library == "django_tenants":
+        project.append("mysite/settings.py", TENANT_SETTINGS)
+        project.append("customers/__init__.py", "")
+        project.append("customers/models.py", TENANT_MODELS)
+        project.manage("makemigrations", "customers")
+        setup = "from django_tenants.utils import schema_context as in_schema"
+        project.manage("migrate")
+    else:
+        project.manage("migrate")
+        project.append("mysite/settings.py", PGSCHEMAS_SETTINGS)
+        setup = "from django_pgschemas.schema import Schema; in_schema = Schema.create"
+
+    project.shell(f"\n        {setup}{UNIQUE_KEY_CALLS}")
+
+    assert project.sql(
+        "SELECT unique_key, payload -> 'args' FROM django_pgqueue_job WHERE task ~ 'invoice' ORDER BY id"
+    ) == [("[north] order-1", [1, 0]), ("[south] order-1", [1, 1]), ("order-1", [1, 2])]
