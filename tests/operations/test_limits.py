@@ -90,7 +90,7 @@ def sync(tenant: int) -> None: ...
 
 @pytest.fixture
 def shared_limits(monkeypatch: pytest.MonkeyPatch) -> dict[str, Limit]:
-    """Replace the shared limits of other test modules, whose key functions could produce any key."""
+    """Replace the shared limits of other test modules, whose keys could match those of the tests."""
     limits = {"a": Limit("payments", concurrency=1), "b": Limit("api[{host}]", concurrency=1)}
     monkeypatch.setattr("django_pgqueue.tasks.limits._SHARED_LIMITS", limits)
     return limits
@@ -123,7 +123,7 @@ def test_override_of_possible_key_does_not_warn(shared_limits, caplog, monkeypat
         "celery:add",
     ):
         operations.set_limit(key, concurrency=1)
-    shared_limits["c"] = Limit(lambda tenant: tenant, concurrency=1)
+    shared_limits["c"] = Limit(lambda tenant: tenant, prefix="tenant-", concurrency=1)
     operations.set_limit("tenant-7", concurrency=1)
     assert get_messages(caplog, "unknown_limit") == []
 

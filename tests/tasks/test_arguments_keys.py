@@ -16,7 +16,7 @@ from django.db import transaction
 
 from django_pgqueue import Limit, task
 from django_pgqueue.compat import TASKS_PACKAGE, InvalidTask
-from django_pgqueue.tasks.arguments import build_unique_or_limit_key, may_produce_key
+from django_pgqueue.tasks.arguments import build_unique_or_limit_key, get_fixed_texts, may_produce_key
 
 
 @task
@@ -218,7 +218,7 @@ def test_unambiguous_key_is_the_plain_text(template: str, values: list[Any]) -> 
 
 def test_ambiguous_key_ends_with_the_lengths_of_its_values() -> None:
     assert build_key("{a}-{b}", "acme-corp", "q1") == "acme-corp-q1~9,2"
-    assert may_produce_key("{a}-{b}.csv", "acme-corp-q1.csv~9,2")
+    assert may_produce_key(get_fixed_texts("{a}-{b}.csv"), "acme-corp-q1.csv~9,2")
 
 
 def test_ambiguous_keys_of_the_maximum_length_stay_valid_and_different() -> None:

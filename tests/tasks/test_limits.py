@@ -60,6 +60,8 @@ def plain(tenant_id: int) -> None: ...
         ),
         (send.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
         (plain.using(limit=Limit("one", concurrency=9)), LimitRule("one", 9)),
+        (plain.using(limit=Limit(str, 9, prefix="number:")), LimitRule("number:42", 9)),
+        (plain.using(limit=Limit(lambda tenant_id: None, 9, prefix="number:")), None),
         (spread, LimitRule(f"{MODULE}.spread:t2", 1)),
         (alone, LimitRule(f"{MODULE}.alone", 3)),
         (pay, LimitRule("bank-42", 2, 0.5, 3)),
@@ -128,6 +130,10 @@ def test_invalid_limit_raises_at_task_definition(options: Any, message: str) -> 
         (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
         (lambda: Limit("a"), r"^Limit\('a'\) requires concurrency"),
         (lambda: Limit("", concurrency=1), "^Limit key must be a non-empty str"),
+        (lambda: Limit("{host}", 1), r"any other limit[.] .* as in Limit\('name:\{host\}', …\)"),
+        (lambda: Limit(str, 1), r'any other limit[.] .* as in Limit\(str, prefix="name:", …\)'),
+        (lambda: Limit("b", 1, prefix="a"), r"^prefix is for a key function[.] Write Limit\('ab', …\)"),
+        (lambda: Limit(str, 1, prefix="\0"), "^Limit prefix must be valid Unicode text"),
         (lambda: Limit("a", concurrency=0), "^concurrency must be between 1"),
     ],
 )
@@ -164,15 +170,57 @@ def test_task_using_method_copies_the_headers_dict() -> None:
     assert changed.headers == {"tenant": 1}
 
 
-def test_conflicting_shared_limits_fail_system_check(monkeypatch: Any) -> None:
-    monkeypatch.setattr(limits, "_SHARED_LIMITS", dict(limits._SHARED_LIMITS))
-    assert [message.id for message in check_queue_configuration()] == []
-    task(limit=Limit("bank-{tenant_id}", concurrency=5))(plain.func)
+@pytest.fixture
+def registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Undo the test's declarations of limits."""
+    for name in ("_SHARED_LIMITS", "_OWN_LIMITS"):
+        monkeypatch.setattr(limits, name, dict(getattr(limits, name)))
+
+
+@pytest.mark.parametrize(
+    ("limit", "other"),
+    [
+        (Limit("bank-{tenant_id}", 5), "pay"),
+        (Limit("bank-central", 5), "pay"),
+        (Limit("bank-{tenant_id}-transfers", 5), "pay"),
+        (Limit(str, 5, prefix="bank"), "pay"),
+        (Limit(f"{MODULE}.alone", 5), "alone"),
+        (Limit(f"{MODULE}.al{{tenant_id}}", 5), "alone"),
+        (Limit(f"{MODULE}.send:tenant-7", 5), "send"),
+    ],
+)
+def test_limit_that_can_take_the_key_of_another_is_refused(limit: Limit, other: str, registry: None) -> None:
+    assert check_queue_configuration() == []
+    with pytest.raises(InvalidTask, match=f"can have the same key as the limit of {MODULE}.{other},"):
+        plain.using(limit=limit)
+    task(limit=limit)(plain.func)
     (message,) = check_queue_configuration()
     assert message.id == "django_pgqueue.E013"
-    assert (
-        f"{MODULE}.pay and {MODULE}.plain share the limit 'bank-{{tenant_id}}' but configure it differently"
-        in message.msg
-    )
+    assert f"The limits of {MODULE}.{other} and {MODULE}.plain can have the same key" in message.msg
     task(limit=BANK)(plain.func)
     assert check_queue_configuration() == []
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        BANK,
+        Limit("bank-central", 2, Rate(30, per=MINUTE, burst=3)),
+        Limit("bank", 5),
+        Limit("banks-{tenant_id}", 5),
+        Limit(str, 5, prefix="bank:"),
+        Limit("user-{tenant_id}-sms", 5),
+        Limit(f"{MODULE}.former_name:tenant-{{tenant_id}}", 5),
+        Limit(f"{MODULE}.alone", 3),
+    ],
+)
+def test_limit_with_distinct_keys_or_equal_values_is_accepted(limit: Limit, registry: None) -> None:
+    task(limit=Limit("user-{tenant_id}-email", 1))(refund.func)
+    plain.using(limit=limit)
+    task(limit=limit)(plain.func)
+    assert check_queue_configuration() == []
+
+
+def test_limit_key_length_check_includes_prefix() -> None:
+    with pytest.raises(InvalidTask, match="has 257 characters including its prefix"):
+        get_limit_rule(plain.using(limit=Limit(str, 1, prefix="n:")), ("x" * 255,), {})

@@ -72,7 +72,7 @@ def test_parameter_is_matched_to_positions_and_keywords(
         (renamed, {}, r"'phrase', which is not a parameter.*\(secret\)"),
         (plain, {"unique_key": "{vault}-{phrase}"}, "unique_key=.* would reveal phrase"),
         (plain, {"limit": "{phrase}", "concurrency": 1}, "limit=.* would reveal phrase"),
-        (plain, {"limit": Limit("{phrase}", 1)}, "limit=.* would reveal phrase"),
+        (plain, {"limit": Limit("phrase:{phrase}", 1)}, "limit=.* would reveal phrase"),
     ],
 )
 def test_invalid_declaration_is_rejected(
