@@ -15,7 +15,7 @@ from ..constants import MAX_ACTOR, MAX_LIMIT_KEY
 class LimitState(models.Model):
     """The concurrency limit and rate limit shared by all jobs that have the same `limit_key`.
 
-    Workers copy `concurrency`, `rate` and `burst` from the newest such job, and delete unused rows.
+    Workers copy `concurrency`, `rate` and `burst` from their code or the newest such job, and delete unused rows.
     An operator can set the `*_override` fields, each of which takes precedence over the copied value.
 
     Attributes:
@@ -24,7 +24,7 @@ class LimitState(models.Model):
         burst: The capacity of the token bucket that enforces the rate limit.
         tokens: The number of unreserved tokens in the bucket at `refilled_at`.
         reserved_tokens: The number of tokens reserved for jobs that were ready at `refilled_at`.
-        job_id: The job from which the limits were copied.
+        job_id: The newest blocked job when the limits were copied.
         rule_changed_at: When the limits were copied.
         set_by: The user who last changed the overrides.
         set_at: When the overrides were last changed.

@@ -10,6 +10,7 @@ from django_pgqueue.policies.limits import (
     KEYS_WITH_CAPACITY,
     SYNC_LIMIT_RULES,
     UNBLOCK_JOBS,
+    build_sync_params,
     get_limit_keys_with_blocked_jobs,
     unblock_jobs,
     update_limit_settings_from_jobs,
@@ -37,7 +38,7 @@ def get_plan(statement: str, keys: list[str], *, prepared: bool = False) -> Plan
 
     def run() -> None:
         with connection.cursor() as cursor:
-            cursor.execute(statement, {"keys": keys})
+            cursor.execute(statement, build_sync_params(keys))
 
     return explain(run, using="default", prepared=prepared)
 
