@@ -15,6 +15,7 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import limits
 from django_pgqueue.tasks.limits import LimitRule, get_limit_rule
+from django_pgqueue.tasks.registry import task_providers
 
 MINUTE = timedelta(minutes=1)
 MODULE = "tests.tasks.test_limits"
@@ -130,8 +131,8 @@ def test_invalid_limit_raises_at_task_definition(options: Any, message: str) -> 
         (lambda: Rate(1, burst=0), "^Rate burst must be between 1 and"),
         (lambda: Limit("a"), r"^Limit\('a'\) requires concurrency"),
         (lambda: Limit("", concurrency=1), "^Limit key must be a non-empty str"),
-        (lambda: Limit("{host}", 1), r"any other limit[.] .* as in Limit\('name:\{host\}', …\)"),
-        (lambda: Limit(str, 1), r'any other limit[.] .* as in Limit\(str, prefix="name:", …\)'),
+        (lambda: Limit("{host}", 1), r"another limit[.] .* as in Limit\('name:\{host\}', …\)"),
+        (lambda: Limit(str, 1), r'another limit[.] .* as in Limit\(str, prefix="name:", …\)'),
         (lambda: Limit("b", 1, prefix="a"), r"^prefix is for a key function[.] Write Limit\('ab', …\)"),
         (lambda: Limit(str, 1, prefix="\0"), "^Limit prefix must be valid Unicode text"),
         (lambda: Limit("a", concurrency=0), "^concurrency must be between 1"),
@@ -219,6 +220,13 @@ def test_limit_with_distinct_keys_or_equal_values_is_accepted(limit: Limit, regi
     plain.using(limit=limit)
     task(limit=limit)(plain.func)
     assert check_queue_configuration() == []
+
+
+def test_limit_whose_arguments_can_name_a_celery_task_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(task_providers, "celery", object())
+    with pytest.raises(ValueError, match="could produce the key of another limit"):
+        Limit("c{tenant_id}", 1)
+    assert Limit("c-{tenant_id}", 1) and Limit("celery:shop.tasks.add", 1)
 
 
 def test_limit_key_length_check_includes_prefix() -> None:
