@@ -1,6 +1,7 @@
 """A request is not lost when an existing job with the same unique key takes its place."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -9,7 +10,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
-from django_pgqueue import task
+from django_pgqueue import Limit, task
 from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.results import task_result_from_lease
@@ -73,6 +74,83 @@ def test_duplicate_is_dropped_if_original_job_is_still_waiting_at_commit() -> No
     index.enqueue(1)
     with transaction.atomic():
         index.enqueue(1)
+    assert get_states() == ["ready"]
+
+
+def fail() -> None:
+    raise ZeroDivisionError
+
+
+@contextmanager
+def commit_with_failing_callback() -> Iterator[None]:
+    with pytest.raises(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(fail)
+        yield
+
+
+@contextmanager
+def commit_without_atomic() -> Iterator[None]:
+    transaction.set_autocommit(False)
+    try:
+        yield
+        transaction.commit()
+    finally:
+        transaction.rollback()
+        connection.run_on_commit.clear()  # The process exits without restoring autocommit.
+        transaction.set_autocommit(True)
+
+
+@each_enqueue_method
+@pytest.mark.parametrize("commit", [commit_with_failing_callback, commit_without_atomic])
+def test_change_is_processed_although_no_callback_runs(enqueue: Enqueue, commit: Any) -> None:
+    first = enqueue(index)
+    with commit():
+        for _ in range(3):
+            assert enqueue(index).id == first.id
+        DatabaseThread(lambda: consumer.complete(claim_one())).result()
+    assert get_states() == ["done", "scheduled"]
+    run_jobs(at=MINUTE)
+    assert list(Job.objects.values_list("state", "payload__args")) == [("done", [1])] * 2
+
+
+def test_backup_job_keeps_the_options_of_its_request() -> None:
+    index.enqueue(1)
+    limited = index.using(run_after=HOUR, priority=5, limit=Limit("backups", 1), headers={"tenant": 7})
+    with commit_with_failing_callback():
+        limited.enqueue(1)
+    job = Job.objects.get(state="scheduled")
+    assert (job.priority, job.limit_key, job.headers) == (5, "backups", {"tenant": 7})
+    assert job.run_after == job.enqueued_at + HOUR
+
+
+def test_backup_job_of_a_rolled_back_savepoint_is_inserted_again() -> None:
+    index.enqueue(1)
+    with commit_with_failing_callback():
+        with transaction.atomic():
+            index.enqueue(1)
+            transaction.set_rollback(True)
+        index.enqueue(1)
+    assert get_states() == ["ready", "scheduled"]
+
+
+def test_backup_jobs_of_concurrent_transactions_do_not_wait_for_each_other() -> None:
+    index.enqueue(1)
+    with transaction.atomic():
+        index.enqueue(1)
+        assert DatabaseThread(transaction.atomic(lambda: index.enqueue(1))).result().existing
+    assert get_states() == ["ready"]
+
+
+def test_duplicate_in_autocommit_mode_needs_no_backup_job() -> None:
+    index.enqueue(1)
+    index.enqueue(1)
+    assert get_states() == ["ready"]
+
+
+@pytest.mark.django_db
+def test_duplicate_inside_test_case_needs_no_backup_job() -> None:
+    index.enqueue(1)
+    index.enqueue_many([1])
     assert get_states() == ["ready"]
 
 
