@@ -1,0 +1,108 @@
+"""The objects that a project creates at import behave in forked children as they do in spawned ones."""
+
+import gzip
+import sys
+
+import pytest
+
+from .project import START_METHOD_PROBE, Project, add_celery, insert_jobs
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compat,
+    pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks the children"),
+]
+
+start_methods = pytest.mark.parametrize(
+    ("flags", "method"),
+    [([], "forked"), pytest.param(["--no-preload"], "spawned", marks=pytest.mark.nightly)],
+)
+
+
+def run_jobs(site: Project, source: str, names: list[str], *flags: str) -> str:
+    """Run these tasks of `source`, one at a time. Return how the children were started."""
+    site.append("mysite/tasks.py", START_METHOD_PROBE)
+    site.append("mysite/tasks.py", source)
+    insert_jobs(site, "probe", *names)
+    site.manage("runworker", "--batch", "-c1", *flags)
+    return site.sql("SELECT result FROM django_pgqueue_job ORDER BY id")[0][0]
+
+
+@start_methods
+@pytest.mark.parametrize("has_celery", [False, True])
+def test_lines_that_jobs_append_to_open_files_are_written(
+    site: Project, flags: list[str], method: str, has_celery: bool
+) -> None:
+    source = """
+        import functools, gzip, sys
+
+        from django.utils.functional import SimpleLazyObject
+
+        lazy = SimpleLazyObject(lambda: sys.exit("A lazy object was evaluated."))
+        text, binary, open_later = open("text", "a"), open("binary", "ab"), functools.cache(open)
+        open_archive = functools.cache(lambda: gzip.open(f"{os.getpid()}.gz", "wt"))
+        text.write(f"import {os.getpid()}\\n")
+
+        @task
+        def record():
+            binary.write(b"order\\n")
+            for file in (text, open_later("later", "a"), open_archive()):
+                print("order", file=file)
+    """
+    if has_celery:
+        add_celery(site)
+    assert run_jobs(site, source, ["record"] * 5, "--max-tasks-per-child=2", *flags) == method
+    for name in ("text", "binary", "later"):
+        assert (site.folder / name).read_text().count("order\n") == 5
+    assert b"".join(gzip.decompress(each.read_bytes()) for each in site.folder.glob("*.gz")) == b"order\n" * 5
+    imports = [line for line in (site.folder / "text").read_text().splitlines() if line != "order"]
+    assert len(imports) == len(set(imports)) > 0
+
+
+@pytest.mark.parametrize("flag", ["--pool=threads", "--no-preload"])
+def test_files_from_the_import_are_written_after_the_exit_handlers(site: Project, flag: str) -> None:
+    source = """
+        import atexit, gzip
+
+        files = open("audit", "a"), gzip.open("audit.gz", "at")
+
+        @task
+        def record():
+            for file in files:
+                print("order", file=file)
+                atexit.register(print, "end", file=file)
+
+        atexit.register(lambda: [print("exit", file=file) for file in files])
+    """
+    run_jobs(site, source, ["record"], flag)
+    assert (site.folder / "audit").read_text().startswith("order\nend\nexit\n")
+    assert gzip.decompress((site.folder / "audit.gz").read_bytes()).startswith(b"order\nend\nexit\n")
+
+
+@start_methods
+@pytest.mark.parametrize("last", ["time_out", "outlast_shutdown"])
+def test_lines_of_earlier_jobs_survive_the_interruption_of_a_later_one(
+    site: Project, flags: list[str], method: str, last: str
+) -> None:
+    source = """
+        import signal, time
+
+        from django_pgqueue.models import Worker
+
+        audit = open("audit", "a")
+
+        @task
+        def record():
+            print("order", file=audit)
+
+        @task(timeout=timedelta(seconds=0.5))
+        def time_out():
+            time.sleep(60)
+
+        @task
+        def outlast_shutdown():
+            os.kill(Worker.objects.get().pid, signal.SIGTERM)
+            time.sleep(60)
+    """
+    assert run_jobs(site, source, ["record", last], "--shutdown-timeout=1", *flags) == method
+    assert (site.folder / "audit").read_text() == "order\n"
