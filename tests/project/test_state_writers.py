@@ -20,6 +20,8 @@ PACKAGE = Path(django_pgqueue.__file__).parent
 CORE = ("jobs/", "policies/", "maintenance/", "operations/transitions.py")
 # This module has no statements of its own. It has regular expressions that recognize those of the core.
 PATTERNS_ONLY = "testing/frozen_time.py"
+# This module assigns the `state` of NumPy's generators, and has no access to jobs.
+OTHER_STATE = "worker/pools/random_generators.py"
 
 NEW_ROWS = re.compile(r"\b(?:INSERT INTO|COPY) \"?django_pgqueue_job\b")
 CHANGED_ROWS = re.compile(
@@ -98,7 +100,7 @@ def test_only_core_modules_write_job_state() -> None:
     found = [
         (path, *write)
         for path, tree, namespace in parse_modules()
-        if not path.startswith(CORE) and path != PATTERNS_ONLY
+        if not path.startswith(CORE) and path not in (PATTERNS_ONLY, OTHER_STATE)
         for write in find_state_writes(tree, names, namespace)
     ]
     assert found == []

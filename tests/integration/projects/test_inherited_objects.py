@@ -106,3 +106,29 @@ def test_lines_of_earlier_jobs_survive_the_interruption_of_a_later_one(
     """
     assert run_jobs(site, source, ["record", last], "--shutdown-timeout=1", *flags) == method
     assert (site.folder / "audit").read_text() == "order\n"
+
+
+@start_methods
+def test_only_seeded_generators_repeat_their_numbers_in_each_child(
+    site: Project, flags: list[str], method: str
+) -> None:
+    pytest.importorskip("numpy")
+    source = """
+        import random
+
+        import numpy
+
+        def build(seed):
+            generators = [random.Random(seed), numpy.random.default_rng(seed), numpy.random.RandomState(seed)]
+            return [each.random for each in generators if each.random()]
+
+        unseeded, seeded = [*build(None), numpy.random.random, random.random], build(42)
+
+        @task
+        def draw():
+            return [[each() for each in functions] for functions in (unseeded, seeded, build(42))]
+    """
+    assert run_jobs(site, source, ["draw"] * 3, "--max-tasks-per-child=1", *flags) == method
+    results = [row[0] for row in site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")]
+    assert len({number for unseeded, _, _ in results for number in unseeded}) == 15
+    assert all(seeded == expected for _, seeded, expected in results)
