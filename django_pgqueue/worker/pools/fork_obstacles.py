@@ -1,0 +1,147 @@
+"""Decide whether the worker may fork its children. `runworker` asks before the worker opens anything itself.
+
+A forked child lacks its parent's threads, and shares its file descriptors with the other children. If the project holds
+one from which jobs could read each other's data, the children are spawned instead.
+"""
+
+from __future__ import annotations
+
+import logging.handlers
+import multiprocessing
+import os
+import select
+import signal
+import socket
+import stat
+import threading
+import time
+import warnings
+from contextlib import suppress
+from pathlib import Path
+
+from ..options import Address
+from ..process.telemetry import flush_log_records, flush_spans
+from ..service import run_in_threads
+
+with suppress(ImportError):  # Windows has no such module.
+    import fcntl
+
+LIBRARY_TIMEOUT_SECONDS = 5.0  # For the work that libraries do around a fork.
+THREAD_EXIT_SECONDS = 1.0
+POLL_SECONDS = 0.005
+# OpenTelemetry restarts these after a fork with empty queues, so they stay idle in the fork server. Its metric reader
+# restarts too, but would export from there, and the children would inherit its connection and its held locks.
+FORK_SAFE_THREADS = ("OtelBatchSpanRecordProcessor", "OtelBatchLogRecordProcessor")
+
+
+def find_fork_obstacle() -> str | None:
+    """Describe a thread that forked children would lack, or a connection, file or pipe that they would share.
+
+    Call this after `prepare_to_fork()`. Return None if the process has none of them.
+    """
+    if {each.name for each in threading.enumerate()}.intersection(FORK_SAFE_THREADS):
+        # If the import has recorded anything, let the exporter connect now, and not between this check and the fork.
+        run_in_threads(flush_spans, flush_log_records, timeout=LIBRARY_TIMEOUT_SECONDS)
+    for thread in threading.enumerate():
+        if thread is not threading.current_thread() and thread.name not in FORK_SAFE_THREADS:
+            return f"the thread {thread.name!r} is running"
+    try:
+        descriptors = os.listdir("/proc/self/fd")
+    except OSError:
+        return "the open connections could not be listed in /proc"
+    for descriptor in map(int, descriptors):
+        if _is_standard_stream_or_log(descriptor):
+            continue
+        with suppress(OSError):  # The descriptor is closed.
+            is_readable = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+            if is_readable and os.path.isfile(descriptor):  # Children would move each other's position in it.
+                return f"the file {os.readlink(f'/proc/self/fd/{descriptor}')!r} is open"
+            if is_readable and _is_pipe_in_use(descriptor):  # Children would read each other's replies.
+                return "a pipe is open, such as that of a subprocess or a ProcessPoolExecutor"
+        match _get_peer_address(descriptor):
+            case "":
+                return "a socket pair is open, such as that of an asyncio event loop"
+            case (str() as host, int() as port, *_):
+                return f"a connection to {Address(host, port)} is open"
+            case address if address is not None:
+                return f"a connection to {address!r} is open"
+    if _get_native_thread_names() and not _try_fork():  # Some threads, such as NumPy's, stop for a fork.
+        return "a trial fork failed or hung"
+    deadline = time.monotonic() + THREAD_EXIT_SECONDS  # Linux lists a thread for a moment after it is joined.
+    while (names := _get_native_thread_names()) and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+    return f"a library's native thread {names[0]!r} is running" if names else None
+
+
+def _is_pipe_in_use(descriptor: int) -> bool:
+    """Return whether a descriptor is a pipe that the project has opened, and on which more data can arrive."""
+    # Python's own pipes are not inheritable, so an inheritable one comes from the program that started the worker.
+    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode) or os.get_inheritable(descriptor):
+        return False
+    if any(process.sentinel == descriptor for process in multiprocessing.active_children()):
+        return False  # This pipe only reports the exit of a multiprocessing.Process.
+    # POLLHUP means that every writer has closed the pipe, as after os.popen().read().
+    poll = select.poll()
+    poll.register(descriptor, select.POLLHUP)
+    return not poll.poll(0)
+
+
+def _get_native_thread_names() -> list[str]:
+    """List the threads of C and Rust libraries, except one that children can do without."""
+    names = []
+    python_ids = {os.readlink("/proc/self"), *(str(each.native_id) for each in threading.enumerate())}
+    for path in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # The thread has exited.
+            if path.name not in python_ids:
+                names.append((path / "comm").read_text(errors="replace").strip())
+    return [name for name in names if name != "jemalloc_bg_thd"]  # Importing PyArrow starts it.
+
+
+def _try_fork() -> bool:
+    """Return whether a process can be forked in time. Only a fork handler that hangs with the GIL can block this."""
+    pid = status = None
+
+    def fork_and_wait() -> None:
+        nonlocal pid, status
+        if (pid := os.fork()) == 0:
+            os._exit(0)
+        try:
+            status = os.waitpid(pid, 0)[1]
+        except ChildProcessError:  # The process has exited, but SIGCHLD is ignored.
+            status = 0
+
+    with warnings.catch_warnings(action="ignore"):  # Python warns of a fork while there are threads.
+        run_in_threads(fork_and_wait, timeout=LIBRARY_TIMEOUT_SECONDS)
+    if pid and status is None:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    return status == 0
+
+
+def _is_standard_stream_or_log(descriptor: int) -> bool:
+    logs: list[int | str] = [handler.baseFilename for handler in get_log_file_handlers()]
+    for file in (0, 1, 2, *logs):  # systemd connects the standard streams to its journal.
+        with suppress(OSError):
+            if os.path.samefile(descriptor, file):
+                return True
+    return False
+
+
+def get_log_file_handlers() -> list[logging.FileHandler]:
+    """Return the handlers through which the project's loggers write to files."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = {handler for each in loggers if isinstance(each, logging.Logger) for handler in each.handlers}
+    targets = {each.target for each in handlers if isinstance(each, logging.handlers.MemoryHandler)}
+    return [each for each in handlers | targets if isinstance(each, logging.FileHandler)]
+
+
+def _get_peer_address(descriptor: int) -> object:
+    """Return the address to which a stream socket is connected, or None for any other file."""
+    with suppress(OSError):  # The descriptor is closed, or is not a connected socket.
+        is_blocking = os.get_blocking(descriptor)
+        sock = socket.socket(fileno=descriptor)
+        try:
+            return sock.getpeername() if sock.type == socket.SOCK_STREAM else None
+        finally:
+            os.set_blocking(sock.detach(), is_blocking)  # A default timeout has changed the mode.
+    return None
