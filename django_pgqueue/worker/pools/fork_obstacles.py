@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..options import Address
+from ..process.open_files import find_compressed_files, get_all_objects
 from ..process.telemetry import flush_log_records, flush_spans
 from ..service import run_in_threads
 
@@ -29,13 +30,15 @@ with suppress(ImportError):  # Windows has no such module.
 LIBRARY_TIMEOUT_SECONDS = 5.0  # For the work that libraries do around a fork.
 THREAD_EXIT_SECONDS = 1.0
 POLL_SECONDS = 0.005
+# Linux rounds a process's start time down to 10 ms. Python takes longer than this to reach a project's code.
+START_TIME_MARGIN_SECONDS = 0.02
 # OpenTelemetry restarts these after a fork with empty queues, so they stay idle in the fork server. Its metric reader
 # restarts too, but would export from there, and the children would inherit its connection and its held locks.
 FORK_SAFE_THREADS = ("OtelBatchSpanRecordProcessor", "OtelBatchLogRecordProcessor")
 
 
 def find_fork_obstacle() -> str | None:
-    """Describe a thread that forked children would lack, or a connection, file or pipe that they would share.
+    """Describe a thread that forked children would lack, or a file descriptor that they must not share.
 
     Call this after `prepare_to_fork()`. Return None if the process has none of them.
     """
@@ -45,26 +48,8 @@ def find_fork_obstacle() -> str | None:
     for thread in threading.enumerate():
         if thread is not threading.current_thread() and thread.name not in FORK_SAFE_THREADS:
             return f"the thread {thread.name!r} is running"
-    try:
-        descriptors = os.listdir("/proc/self/fd")
-    except OSError:
-        return "the open connections could not be listed in /proc"
-    for descriptor in map(int, descriptors):
-        if _is_standard_stream_or_log(descriptor):
-            continue
-        with suppress(OSError):  # The descriptor is closed.
-            is_readable = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
-            if is_readable and os.path.isfile(descriptor):  # Children would move each other's position in it.
-                return f"the file {os.readlink(f'/proc/self/fd/{descriptor}')!r} is open"
-            if is_readable and _is_pipe_in_use(descriptor):  # Children would read each other's replies.
-                return "a pipe is open, such as that of a subprocess or a ProcessPoolExecutor"
-        match _get_peer_address(descriptor):
-            case "":
-                return "a socket pair is open, such as that of an asyncio event loop"
-            case (str() as host, int() as port, *_):
-                return f"a connection to {Address(host, port)} is open"
-            case address if address is not None:
-                return f"a connection to {address!r} is open"
+    if findings := _describe_shared_descriptors():
+        return findings[min(findings)]
     if _get_native_thread_names() and not _try_fork():  # Some threads, such as NumPy's, stop for a fork.
         return "a trial fork failed or hung"
     deadline = time.monotonic() + THREAD_EXIT_SECONDS  # Linux lists a thread for a moment after it is joined.
@@ -73,10 +58,66 @@ def find_fork_obstacle() -> str | None:
     return f"a library's native thread {names[0]!r} is running" if names else None
 
 
+def _describe_shared_descriptors() -> dict[int, str]:
+    """Return a description of each file descriptor that children must not share."""
+    try:
+        descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
+    except OSError:
+        return {-1: "the open connections could not be listed in /proc"}
+    compressed = {file.fileno() for file in find_compressed_files(get_all_objects())}
+    findings = {}
+    for descriptor in descriptors:
+        with suppress(OSError):  # The descriptor is closed.
+            if finding := _describe_descriptor(descriptor, is_compressed=descriptor in compressed):
+                findings[descriptor] = finding
+    return findings
+
+
+def _describe_descriptor(descriptor: int, *, is_compressed: bool) -> str | None:
+    if _is_standard_stream_or_log(descriptor) or _is_from_starting_program(descriptor):
+        return None
+    if is_compressed:  # Each child would continue the same stream.
+        return f"the compressed file {_get_path(descriptor)!r} is open"
+    if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY:
+        return None
+    if os.path.isfile(descriptor):  # Children would move each other's position in it.
+        return f"the file {_get_path(descriptor)!r} is open"
+    # From any of the others, children would read each other's replies.
+    if os.isatty(descriptor):
+        return f"the terminal {_get_path(descriptor)!r} is open"
+    if _is_pipe_in_use(descriptor):
+        return "a pipe is open, such as that of a subprocess or a ProcessPoolExecutor"
+    match _get_peer_address(descriptor):
+        case None:
+            return None
+        case "":
+            return "a socket pair is open, such as that of an asyncio event loop"
+        case (str() as host, int() as port, *_):
+            return f"a connection to {Address(host, port)} is open"
+        case address:
+            return f"a connection to {address!r} is open"
+
+
+def _get_path(descriptor: int) -> str:
+    return os.readlink(f"/proc/self/fd/{descriptor}")
+
+
+def _is_from_starting_program(descriptor: int) -> bool:
+    """Return whether a descriptor is a pipe or a terminal that the worker has inherited, for example from a supervisor.
+
+    Those that a C library creates can be inheritable too, but they are younger than the process.
+    """
+    if not os.get_inheritable(descriptor) or not _get_path(descriptor).startswith(("pipe:", "/dev/pts/")):
+        return False
+    start_ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+    status = os.fstat(descriptor)  # Reading changes one of these times, and writing the other.
+    return min(status.st_atime, status.st_ctime) < time.time() - age + START_TIME_MARGIN_SECONDS
+
+
 def _is_pipe_in_use(descriptor: int) -> bool:
-    """Return whether a descriptor is a pipe that the project has opened, and on which more data can arrive."""
-    # Python's own pipes are not inheritable, so an inheritable one comes from the program that started the worker.
-    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode) or os.get_inheritable(descriptor):
+    """Return whether a descriptor is a pipe on which more data can arrive."""
+    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
         return False
     if any(process.sentinel == descriptor for process in multiprocessing.active_children()):
         return False  # This pipe only reports the exit of a multiprocessing.Process.
@@ -136,12 +177,14 @@ def get_log_file_handlers() -> list[logging.FileHandler]:
 
 
 def _get_peer_address(descriptor: int) -> object:
-    """Return the address to which a stream socket is connected, or None for any other file."""
+    """Return the address to which a socket is connected, or None for any other file and for a sender of datagrams."""
     with suppress(OSError):  # The descriptor is closed, or is not a connected socket.
         is_blocking = os.get_blocking(descriptor)
         sock = socket.socket(fileno=descriptor)
         try:
-            return sock.getpeername() if sock.type == socket.SOCK_STREAM else None
+            address = sock.getpeername()  # It is empty for a socket pair.
+            is_connection = sock.type in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET) or address == ""
+            return address if is_connection else None
         finally:
             os.set_blocking(sock.detach(), is_blocking)  # A default timeout has changed the mode.
     return None

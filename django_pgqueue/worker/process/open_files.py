@@ -38,6 +38,12 @@ def freeze_objects() -> None:
     gc.freeze()
 
 
+def get_all_objects() -> list[object]:
+    """Return the objects that the garbage collector tracks, including frozen ones, which this unfreezes."""
+    gc.unfreeze()
+    return gc.get_objects()
+
+
 def flush_open_files() -> None:
     """Flush every uncompressed file that is open for writing."""
     for file in [*_frozen_plain_files.values(), *_find_plain_files(gc.get_objects())]:
