@@ -23,12 +23,14 @@ from ..options import Address
 from ..process.open_files import find_compressed_files, get_all_objects
 from ..process.telemetry import flush_log_records, flush_spans
 from ..service import run_in_threads
+from .reporting_channels import ReportingChannels, disconnect_reporting_clients
 
 with suppress(ImportError):  # Windows has no such module.
     import fcntl
 
 LIBRARY_TIMEOUT_SECONDS = 5.0  # For the work that libraries do around a fork.
 THREAD_EXIT_SECONDS = 1.0
+BRIEF_USE_SECONDS = 1.0
 POLL_SECONDS = 0.005
 # Linux rounds a process's start time down to 10 ms. Python takes longer than this to reach a project's code.
 START_TIME_MARGIN_SECONDS = 0.02
@@ -48,7 +50,7 @@ def find_fork_obstacle() -> str | None:
     for thread in threading.enumerate():
         if thread is not threading.current_thread() and thread.name not in FORK_SAFE_THREADS:
             return f"the thread {thread.name!r} is running"
-    if findings := _describe_shared_descriptors():
+    if findings := _describe_shared_descriptors(_get_compressed_descriptors()):
         return findings[min(findings)]
     if _get_native_thread_names() and not _try_fork():  # Some threads, such as NumPy's, stop for a fork.
         return "a trial fork failed or hung"
@@ -58,13 +60,54 @@ def find_fork_obstacle() -> str | None:
     return f"a library's native thread {names[0]!r} is running" if names else None
 
 
-def _describe_shared_descriptors() -> dict[int, str]:
+def find_descriptor_that_mixes_up_jobs() -> str | None:
+    """Describe a file descriptor from which jobs could read each other's data, in a project that expects a fork.
+
+    A Celery project may start threads for the main process only, and share memory with its children. Call this after
+    `prepare_to_fork()`. Return None if the process has no such descriptor.
+    """
+    compressed = _get_compressed_descriptors()
+
+    def find() -> set[tuple[int, str]]:
+        channels, mapped = disconnect_reporting_clients(_get_log_handlers()), _get_mapped_paths()
+        findings = _describe_shared_descriptors(compressed).items()
+        return {each for each in findings if not _is_meant_to_be_shared(each[0], channels, mapped)}
+
+    findings, deadline = find(), time.monotonic() + BRIEF_USE_SECONDS
+    while findings and time.monotonic() < deadline:  # A thread may be reading a file or answering a request.
+        time.sleep(BRIEF_USE_SECONDS / 20)
+        findings &= find()
+    return min(findings)[1] if findings else None
+
+
+def _is_meant_to_be_shared(descriptor: int, channels: ReportingChannels, mapped_paths: set[str]) -> bool:
+    address = _get_peer_address(descriptor)
+    server = address[1] if isinstance(address, tuple) else address
+    if descriptor in channels.descriptors or server in channels.servers:
+        return True
+    with suppress(OSError):  # The descriptor is closed.
+        # A mapped file has no position. multiprocessing.Value and Prometheus's multiprocess mode use such files.
+        return (path := _get_path(descriptor)) in mapped_paths or path.startswith("/memfd:datadog-")
+    return False
+
+
+def _get_mapped_paths() -> set[str]:
+    with suppress(OSError):
+        lines = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
+        return {line.split(maxsplit=5)[-1] for line in lines if "/" in line}
+    return set()
+
+
+def _get_compressed_descriptors() -> set[int]:
+    return {file.fileno() for file in find_compressed_files(get_all_objects())}
+
+
+def _describe_shared_descriptors(compressed: set[int]) -> dict[int, str]:
     """Return a description of each file descriptor that children must not share."""
     try:
         descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
     except OSError:
         return {-1: "the open connections could not be listed in /proc"}
-    compressed = {file.fileno() for file in find_compressed_files(get_all_objects())}
     findings = {}
     for descriptor in descriptors:
         with suppress(OSError):  # The descriptor is closed.
@@ -170,10 +213,14 @@ def _is_standard_stream_or_log(descriptor: int) -> bool:
 
 def get_log_file_handlers() -> list[logging.FileHandler]:
     """Return the handlers through which the project's loggers write to files."""
+    return [each for each in _get_log_handlers() if isinstance(each, logging.FileHandler)]
+
+
+def _get_log_handlers() -> set[logging.Handler]:
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     handlers = {handler for each in loggers if isinstance(each, logging.Logger) for handler in each.handlers}
-    targets = {each.target for each in handlers if isinstance(each, logging.handlers.MemoryHandler)}
-    return [each for each in handlers | targets if isinstance(each, logging.FileHandler)]
+    buffers = [each for each in handlers if isinstance(each, logging.handlers.MemoryHandler)]
+    return handlers | {each.target for each in buffers if each.target is not None}
 
 
 def _get_peer_address(descriptor: int) -> object:
@@ -186,5 +233,7 @@ def _get_peer_address(descriptor: int) -> object:
             is_connection = sock.type in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET) or address == ""
             return address if is_connection else None
         finally:
-            os.set_blocking(sock.detach(), is_blocking)  # A default timeout has changed the mode.
+            sock.detach()
+            if socket.getdefaulttimeout() is not None:  # It has changed the descriptor's mode.
+                os.set_blocking(descriptor, is_blocking)
     return None
