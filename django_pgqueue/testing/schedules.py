@@ -105,7 +105,7 @@ def _load_schedules(using: str) -> dict[str, Schedule]:
     schedules = {name: row for name, row in stored.items() if row.declared is None}
     for name, declaration in declarations.items():
         row = stored.get(name) or Schedule(name=name)
-        for field, value in declaration.get_fields_changed_since(row.declared).items():
+        for field, value in declaration.get_fields_changed_since(row.declared, row.arguments).items():
             setattr(row, field, value)
         schedules[name] = row
     return schedules

@@ -19,6 +19,7 @@ from django_pgqueue.models import Schedule
 from django_pgqueue.operations import run_schedule
 from django_pgqueue.operations.schedules import SyncResult, sync_schedules
 from django_pgqueue.policies.schedules import ScheduleSyncChecker
+from django_pgqueue.serialization import get_payload_arguments
 from django_pgqueue.tasks import registry
 from django_pgqueue.tasks import schedules as tasks_schedules
 from django_pgqueue.tasks.schedules import Cron, Every, get_declared_schedules
@@ -79,6 +80,21 @@ def test_sync_keeps_manual_edits_to_fields_unchanged_in_code(declare: Declare) -
     schedule = get_schedule()
     assert (schedule.enabled, schedule.catch_up, schedule.overlap) == (False, "none", "skip")
     assert schedule.next_run_at is None
+
+
+@pytest.mark.parametrize("name", ["nightly", "renamed"])
+def test_sync_keeps_edited_arguments_if_only_their_layout_changes(declare: Declare, name: str) -> None:
+    declare(nightly(kwargs={"what": {"7": 1, "b": 2}}))
+    sync_schedules()
+    declared = get_schedule().declared["arguments"]
+    Schedule.objects.update(arguments={"args": [], "kwargs": {"what": {"7": 10, "b": 20}}})
+    for what, expected in [({"b": 2, 7: 1}, {"b": 20, 7: 10}), ({"7": 1, "b": 2}, {"7": 10, "b": 20})]:
+        declare(nightly(name=name, kwargs={"what": what}))
+        sync_schedules()
+        schedule = Schedule.objects.get()
+        assert repr(get_payload_arguments(schedule.arguments)) == repr(([], {"what": expected}))
+        assert schedule.declared["arguments"] == declared  # Older code overwrites the edit if this differs.
+        assert not sync_schedules()
 
 
 @pytest.mark.essential
