@@ -1,5 +1,6 @@
 """A direct call has the same idempotency key and `once()` values in each attempt of the job that makes it."""
 
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
@@ -163,6 +164,22 @@ def test_value_that_is_not_json_is_returned_unsaved():
     run(checkout, "call_with_unstorable_value")
     (_, first_key, _), (_, key, value) = CALLS
     assert (key, type(value), Effect.objects.count()) == (first_key, object, 0)
+
+
+@task(takes_context=True)
+def render(context):
+    pdf, pages = context.once("pdf", bytes, b"%PDF"), context.once("pages", Counter, "aab")
+    return f"{pdf!r} {pages.most_common(1)}"
+
+
+@task
+def call_render():
+    return render.call()
+
+
+def test_new_value_keeps_type_that_json_lacks():
+    assert run(call_render) == render.call() == "b'%PDF' [('a', 2)]"
+    assert [effect.result for effect in Effect.objects.all()] == [{"a": 2, "b": 1}]
 
 
 @task(takes_context=True, transactional=True)
