@@ -96,6 +96,9 @@ class _RecordingContext(decimal.Context):
         super().__setattr__(name, value)
         vars(self).setdefault("assigned", set()).add(name)
 
+    def __reduce__(self) -> Any:
+        return self.copy().__reduce__()  # A module that pickles or copies its context gets an ordinary one.
+
 
 def _read(context: decimal.Context) -> Settings:
     return {**{name: getattr(context, name) for name in _ATTRIBUTES}, **context.traps.copy()}

@@ -33,7 +33,7 @@ MODULES = {
             return describe()
     """,
     "billing": f"from . import plain\n{HALF_UP}{TASK}",
-    "tax": HALF_UP + TASK,
+    "tax": f"{HALF_UP}\nimport copy\nSAVED = copy.deepcopy(decimal.getcontext()){TASK}",
     "plain": f"if TYPE_CHECKING:\n    import rounding.tax\ndef unused():\n    import rounding.tax{TASK}",
     "invoices": f"from .billing import HALF\ndecimal.getcontext().traps[decimal.FloatOperation] = True{TASK}",
     "reports": """
