@@ -134,7 +134,7 @@ def match_schedules(
 
 def create_schedule(declaration: ScheduleDeclaration, now: float, using: str) -> None:
     """Insert a schedule, unless a concurrent sync has just done so."""
-    row = Schedule(name=declaration.name, **declaration.field_values)
+    row = Schedule(name=declaration.name, **declaration.get_fields_changed_since(None))
     row.last_sync = _build_last_sync(row, declaration, now)
     row.declared = _serialize_schedule_declaration(declaration)
     Schedule.objects.using(using).bulk_create([row], ignore_conflicts=True)
@@ -152,7 +152,7 @@ def disable_undeclared_schedule(row: Schedule, now: float) -> None:
 
 def find_changed_columns(row: Schedule, declaration: ScheduleDeclaration, *, enable: bool) -> dict[str, Any]:
     """Return the columns to write. A field counts only if the code has changed it, which preserves manual edits."""
-    changes = declaration.get_fields_changed_since(row.declared)
+    changes = declaration.get_fields_changed_since(row.declared, row.arguments)
     if row.name != declaration.name:
         changes["name"] = declaration.name
     if enable and not row.enabled:
@@ -230,6 +230,8 @@ def _serialize_schedule_declaration(declaration: ScheduleDeclaration) -> dict[st
     app_config = apps.get_containing_app_config(declaration.task)
     return {
         **declaration.field_values,
+        # Older code would take a layout inside the arguments for a change, and overwrite an operator's edits.
+        **({"layout": declaration.layout} if declaration.layout else {}),
         "app": app_config.name if app_config else None,
         "aliases": [alias for alias, path in iter_task_aliases() if path == declaration.task],
         "settings_module": get_settings_module_name() or "",
