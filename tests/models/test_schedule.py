@@ -128,13 +128,13 @@ def test_full_clean_accepts_a_valid_call_and_an_unknown_task(path: str, argument
 @pytest.mark.parametrize(
     ("data", "invalid_fields"),
     [
-        ({"task": report.module_path}, ["task"]),
+        ({"task": report.module_path}, []),  # The view can add the arguments after validation.
         ({"arguments": "{}"}, ["arguments"]),
         ({"rule": "@daily"}, []),
     ],
 )
 @pytest.mark.usefixtures("discover_report")
-def test_model_form_checks_the_call_only_if_it_edits_it(
+def test_model_form_checks_the_arguments_only_if_it_edits_them(
     data: dict[str, str], invalid_fields: list[str]
 ) -> None:
     form = modelform_factory(Schedule, fields=list(data))(
