@@ -23,6 +23,7 @@ from django_pgqueue.admin.base import ReadOnlyAdmin
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
 from django_pgqueue.monitoring.stats import Histogram
 from tests.support.incident import BEHIND, DEAD, STUCK, SYNC, UNSERVED, Incident, minutes, seconds
+from tests.support.known_tasks import define_task
 
 from .checker import PageChecker
 
@@ -42,6 +43,8 @@ def declare_sample_task(monkeypatch: pytest.MonkeyPatch) -> None:
     vars(module)["charge_card"] = task(charge_card)
     monkeypatch.setitem(sys.modules, "shop.tasks", module)
     monkeypatch.setattr("django_pgqueue.tasks.registry._is_project_module", lambda name: True)
+    for path in set(Job.objects.values_list("task", flat=True)) - {"shop.tasks.charge_card"}:
+        define_task(monkeypatch, path)
 
 
 def resolve_outages(at: datetime) -> None:
