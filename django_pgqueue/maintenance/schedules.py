@@ -12,6 +12,7 @@ by side during a deploy, and neither knows which is which. Two rules keep them f
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -19,12 +20,12 @@ from datetime import timedelta
 from typing import Any
 
 from django.db import DatabaseError
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 
 from ..conf import are_schedules_enabled, get_settings_module_name
 from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import first_line_of_error, is_lock_timeout, is_transient_error
-from ..jobs.lease import seconds_since_boot
 from ..log import log_extra, logger
 from ..models import Schedule, Worker
 from ..policies import schedule_sync as sync
@@ -46,7 +47,7 @@ class ScheduleCorrector:
     worker: str
     dead_after: timedelta
     using: str
-    _started_at: float = field(default_factory=seconds_since_boot)
+    _started_at: float = math.inf  # The database's time when other workers could first see this worker's row.
     # Which other modules get imported depends on the jobs, so workers would disagree about their schedules.
     _names_at_start: frozenset[str] = field(default_factory=lambda: frozenset(get_declared_schedules()))
     _check_at: float = 0.0
@@ -80,14 +81,17 @@ class ScheduleCorrector:
         rows = list(Schedule.objects.using(self.using).filter(declared__isnull=False))
         declared = sync.load_declared_schedules(rows, self.using)
         names = self._names_at_start.union(row.name for row in rows if row.declared)
-        declared = replace(
-            declared, by_name={name: each for name, each in declared.by_name.items() if name in names}
-        )
+        modules = {row.task.rpartition(".")[0] for row in rows if row.declared}  # Every worker imports these.
+        by_name = {
+            name: each
+            for name, each in declared.by_name.items()
+            if name in names or each.task.rpartition(".")[0] in modules
+        }
+        declared = replace(declared, by_name=by_name)
         versions = {name: sync.get_declared_version(each) for name, each in declared.by_name.items()}
         is_reported = self._report_versions({"project": get_settings_module_name(), "versions": versions})
-        if new_names := versions.keys() - {
-            row.name for row in rows
-        }:  # A manual schedule may have such a name.
+        # A manual schedule may have the name of a new declaration.
+        if new_names := versions.keys() - {row.name for row in rows}:
             rows += Schedule.objects.using(self.using).filter(name__in=new_names, declared__isnull=True)
         differences = _find_differences(rows, declared)
         corrected = self._correct(declared) if self._select_safe(differences) else []
@@ -96,11 +100,14 @@ class ScheduleCorrector:
     def _report_versions(self, report: dict[str, Any]) -> bool:
         """Save the report in this worker's row if it differs. Return False if the heartbeat has not created the row."""
         own = Worker.objects.using(self.using).filter(pk=self.worker)
-        stored = list(own.values_list("schedules", flat=True))
-        if stored and stored != [report]:
+        row = own.values_list("schedules", RawSQL("extract(epoch FROM started_at)::float8", ())).first()
+        if row is None:
+            return False
+        stored, self._started_at = row
+        if stored != report:
             with atomic_with_short_lock_timeout(self.using):
                 own.update(schedules=report)
-        return bool(stored)
+        return True
 
     def _correct(self, declared: DeclaredSchedules) -> list[str]:
         """Lock the schedules and decide again, because `migrate` or another worker may have changed them."""
@@ -122,10 +129,9 @@ class ScheduleCorrector:
                     if not (row.enabled or row.disabled_by_sync):
                         changes["error"] = row.error  # The error lets `migrate` enable the schedule again.
                     has_same_timing = (row.rule, row.time_zone) == (declaration.rule, declaration.time_zone)
-                    if has_same_timing and self._predates_last_sync(row, now):
-                        changes.pop(
-                            "next_run_at", None
-                        )  # Run an occurrence that fell due during the reversal.
+                    if has_same_timing and self._predates_last_sync(row):
+                        # Run an occurrence that fell due during the reversal.
+                        changes.pop("next_run_at", None)
                     sync.update_schedule(row, declaration, changes, now)
                 names.append(_get_stored_name(pair))
         return names
@@ -149,13 +155,13 @@ class ScheduleCorrector:
 
     def _may_be_newer(self, row: Schedule | None, now: float) -> bool:
         last = sync.get_last_sync(row)
-        if last is None or not self._predates_last_sync(row, now):
+        if last is None or not self._predates_last_sync(row):
             return False
         return not (last["is_reversal"] and now - last["at"] >= REVERSAL_GRACE_SECONDS)
 
-    def _predates_last_sync(self, row: Schedule | None, now: float) -> bool:
+    def _predates_last_sync(self, row: Schedule | None) -> bool:
         last = sync.get_last_sync(row)
-        return last is not None and now - last["at"] < seconds_since_boot() - self._started_at
+        return last is not None and self._started_at < last["at"]
 
     def _log_error(self, message: str) -> None:
         if message != self._last_error:

@@ -198,7 +198,9 @@ def _build_last_sync(row: Schedule, declaration: ScheduleDeclaration | None, now
     old, new, last = get_stored_version(row), get_declared_version(declaration), get_last_sync(row)
     if old == new:
         return row.last_sync
-    is_reversal = last is not None and last["replaced"] == new and now - last["at"] < REVERSAL_SECONDS
+    is_return = last is not None and last["replaced"] == new and now - last["at"] < REVERSAL_SECONDS
+    # The reversal of a reversal restores the newer version, as when a release is deployed again after a rollback.
+    is_reversal = is_return and not (last and last["is_reversal"])
     return {"version": new, "replaced": old, "at": now, "is_reversal": is_reversal}
 
 

@@ -51,9 +51,8 @@ def find_zone_change(
     previous = max(get_most_recent_run_times(old_rule, old_rule.after(EPOCH), until, 1), default=EPOCH)
     old_time = old_rule.after(previous)
     if (previous != last) if saved is None else (old_time != saved):
-        return (
-            None  # The rule has changed too, the schedule was disabled, or its time was set without its zone.
-        )
+        # The rule has changed too, the schedule was disabled, or its time was set without its zone.
+        return None
     if _runs_in_every_hour(rule) and old_time - previous <= timedelta(hours=1):
         return None  # As when the clocks change, a rule for every hour must neither pause nor run in a burst.
     new_time = rule.after(previous.astimezone(old_rule.zone).replace(tzinfo=rule.zone))

@@ -130,6 +130,43 @@ def test_rollback_with_migrate_stays_once_one_of_its_workers_has_started(old: Co
     assert (new_worker.run(), get_enabled()) == (0, old)
 
 
+@releases
+@pytest.mark.parametrize("is_rollback_migrated", [True, False])
+def test_old_worker_does_not_undo_a_release_that_is_deployed_again(
+    old: Code, new: Code, is_rollback_migrated: bool
+) -> None:
+    deploy_long_ago(old)
+    migrate(new)
+    if is_rollback_migrated:
+        migrate(old)
+    old_worker = start("old", old)
+    assert get_enabled() == old
+    migrate(new)
+    assert (old_worker.run(), get_enabled()) == (0, new)
+
+
+@releases
+def test_worker_undoes_the_migrate_of_each_old_container(old: Code, new: Code) -> None:
+    deploy_long_ago(old)
+    migrate(new)
+    worker = start("new", new)
+    for _ in range(3):
+        migrate(old)
+        assert (worker.run(), get_enabled()) == (1, new)
+
+
+def test_rollback_is_restored_by_a_worker_that_was_starting_when_it_was_undone() -> None:
+    deploy_long_ago(THREE)
+    migrate(FOUR)
+    new_worker = start("new", FOUR)
+    migrate(THREE)
+    corrector = ScheduleCorrector(worker="old", dead_after=timedelta(hours=1), using="default")
+    assert new_worker.run() == 1
+    register("old")
+    new_worker.stop()
+    assert (FakeWorker(THREE, corrector).run(), get_enabled()) == (1, THREE)
+
+
 def test_occurrence_runs_although_an_old_container_had_disabled_its_schedule() -> None:
     migrate(THREE)
     worker = start("new", THREE)
@@ -235,6 +272,14 @@ def test_schedule_that_only_a_job_has_imported_is_not_added() -> None:
     worker = start("new", NONE)
     worker.code = THREE
     assert (worker.run(), get_enabled()) == (0, NONE)
+
+
+def test_schedule_is_renamed_in_a_module_that_only_its_row_names() -> None:
+    migrate(THREE)
+    declarations.register_schedules(nightly, NONE)  # The worker starts without the module.
+    corrector = ScheduleCorrector(worker="new", dead_after=timedelta(hours=1), using="default")
+    register("new")
+    assert (FakeWorker(RENAMED, corrector).run(), get_enabled()) == (1, RENAMED)
 
 
 def test_refused_write_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
