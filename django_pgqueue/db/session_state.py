@@ -1,9 +1,10 @@
 """Detect that a job may have changed its PostgreSQL session, and reset that session.
 
 A session is unchanged while it has run only ordinary ORM statements, the queue's own statements and Django's
-connection set-up. The worker keeps such a session for the next job, and may replace it during an outage. Any other
-statement counts as a change. Statements are seen through psycopg's `cursor_factory`, so the effects of triggers,
-database functions and directly constructed cursors are not detected.
+connection set-up. The worker may replace such a session during an outage. Any other statement counts as a change.
+Statements are seen through psycopg's `cursor_factory`, so the effects of triggers, database functions and directly
+constructed cursors are not detected. An unchanged session is therefore reset too, unless the project has asked for
+persistent connections.
 
 `db.sessions` calls `watch_session()` for each connection that a worker process opens. A `Session` belongs to the
 thread that is using its connection.
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
@@ -42,6 +43,26 @@ _SUSPICIOUS = re.compile(r";|\bset_config\b|\bpg_(?:try_)?advisory_lock|\bpg_set
 _SUSPICIOUS_PARTS = (";", "set_config", "advisory_lock", "pg_settings", "into")
 # Enough to recognize a statement in an error message, without its values.
 _FIRST_WORDS = re.compile(r"[a-z]+(?: [a-z_.]+)?", re.IGNORECASE)
+_SET_COMMAND = re.compile(r"[(;\s]*set\s", re.IGNORECASE)
+# SET or RESET of a name with a dot, or set_config() with any name other than a parameter or a literal without a dot.
+_CUSTOM_SETTING = re.compile(
+    r"""\b(?:re)?set\s+(?:local\s+|session\s+)?"?[\w$]+"?\s*\.|\bset_config"?\s*\((?!\s*(?:'\w+'\s*[,:]|[%$]))"""
+)
+_SETTING_IN_PARAMETER = re.compile(r"""\bset_config"?\s*\(\s*[%$]""")
+_CUSTOM_NAME = re.compile(r"[^\W\d][\w$]*(?:\.[\w$]+)+")
+# The methods in which a backend sees a session begin, end or run a query.
+_SESSION_METHODS = frozenset(
+    {
+        "connect",
+        "get_new_connection",
+        "ensure_connection",
+        "close",
+        "_close",
+        "cursor",
+        "_cursor",
+        "create_cursor",
+    }
+)
 
 
 def is_familiar_statement(statement: object) -> bool:
@@ -63,6 +84,26 @@ def _is_familiar_sql(statement: str) -> bool:
 
 
 _is_familiar_cached_sql = lru_cache(maxsize=512)(_is_familiar_sql)
+
+
+def names_custom_setting(statement: object, params: object = None) -> bool:
+    """Return whether a statement may set a setting such as `app.tenant`, even if only for its transaction.
+
+    PostgreSQL never forgets such a name. For the rest of the session, the setting reads as '' instead of NULL.
+    """
+    if isinstance(statement, Composable):
+        statement = statement.as_string(None)
+    text = (statement.decode(errors="replace") if isinstance(statement, bytes) else str(statement)).lower()
+    if "set" not in text:  # The patterns are slow on a long statement.
+        return False
+    if _CUSTOM_SETTING.search(text):
+        return True
+    if not _SETTING_IN_PARAMETER.search(text):
+        return False
+    values = list(params.values()) if isinstance(params, Mapping) else params
+    return not isinstance(values, Sequence) or any(
+        isinstance(value, str) and _CUSTOM_NAME.fullmatch(value) for value in values
+    )
 
 
 class SessionLost(OperationalError):
@@ -98,14 +139,16 @@ class Session:
     Attributes:
         is_direct: Whether the connection reaches PostgreSQL without a pooler such as PgBouncer.
         opened_at: When the connection was opened, in `time.monotonic()` seconds.
-        needs_reset: Whether the session may hold state that the next job must not see.
+        needs_reset: Whether a statement was seen that may have left state that the next job must not see.
+        needs_setup: Whether a reset has undone the work of Django and of the receivers of `connection_created`.
+        has_custom_setting: Whether a job has named a setting that no reset removes. See `names_custom_setting()`.
         change: The first words of the statement after which the session may hold state that a new connection would
             lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
         is_used: Whether the current job has run a statement.
         can_prepare: Whether a statement that SQL's PREPARE has created lasts until the next reset. A pooler, Django's
             pool and psycopg's own prepared statements can each discard it earlier.
-        has_prepared_start: Whether `jobs.start` has prepared its statement since the last reset.
+        has_prepared_start: Whether `jobs.start` has prepared its statement since the last `reset()`.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
@@ -115,7 +158,7 @@ class Session:
         # The receivers of `connection_created` have already run, and a pool's next user may need other settings.
         self.needs_reset = self._is_pooled
         self.change: str | None = None
-        self.is_lost = self.is_used = False
+        self.is_lost = self.is_used = self.needs_setup = self.has_custom_setting = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
         self.can_prepare = self.is_direct and not self._is_pooled and raw.prepare_threshold is None
@@ -124,13 +167,17 @@ class Session:
         raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
         self._client_settings = _get_client_settings(raw)
         self._reset_sql = _build_reset_sql(connection, settings)
+        self._may_have_prepared = not self.is_direct or raw.prepare_threshold is not None
 
-    def record_statement(self, statement: object) -> None:
-        """Note a statement that is about to run."""
+    def record_statement(self, statement: object, params: object = None) -> None:
+        """Note a statement that is about to run. `params` is None if the parameters are unknown."""
         self.is_used = True
         if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
             job.connections.statement_count += 1
-        if self.change is not None or is_familiar_statement(statement):
+        is_familiar = is_familiar_statement(statement)
+        if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
+            self.has_custom_setting = names_custom_setting(statement, params)
+        if self.change is not None or is_familiar:
             return
         self.needs_reset = True
         # django-tenants selects its schema again on a new connection.
@@ -140,7 +187,7 @@ class Session:
 
     def record_completed_setup(self) -> None:
         """Note that Django has set up the session. It would do the same for a new one, so that is no change."""
-        self.change = None
+        self.change, self.needs_setup, self.has_custom_setting = None, False, False
         self.needs_reset = self.needs_reset and self._is_pooled
 
     def can_be_reset(self, raw: RawConnection) -> bool:
@@ -153,12 +200,37 @@ class Session:
         Raises:
             psycopg.Error: If a statement fails.
         """
-        execute_raw(raw, self._reset_sql)
+        self.has_prepared_start = False
+        execute_raw(raw, self._get_reset_sql())
         # Discard the notifications from a job's LISTEN, which libpq and psycopg both buffer.
         while raw.pgconn.notifies():
             pass
         list(raw.notifies(timeout=0))
-        self.needs_reset, self.change, self.has_prepared_start = False, None, False
+        self.needs_reset, self.change, self.needs_setup = False, None, True
+
+    def start_reset(self, raw: RawConnection) -> None:
+        """Like `reset()`, but keep the prepared start and do not wait. Call `read_reply()` before the next query.
+
+        Raises:
+            psycopg.Error: If the statements cannot be sent.
+        """
+        raw.pgconn.send_query(self._get_reset_sql())
+        self.needs_setup = True
+
+    def _get_reset_sql(self) -> bytes:
+        if self.has_prepared_start:
+            return self._reset_sql + _DEALLOCATE_WHERE % b"name <> 'pgqueue_start'"
+        if self._may_have_prepared:  # Keep the statements of psycopg or a pooler.
+            return self._reset_sql + _DEALLOCATE_WHERE % b"from_sql"
+        return self._reset_sql + b"; DEALLOCATE ALL"
+
+
+def can_backend_be_reset(connection: BaseDatabaseWrapper) -> bool:
+    """Return False for a third-party backend that may set up or remember its session's state, such as a search path."""
+    if has_tenants(connection) or connection.settings_dict["ENGINE"].startswith("django."):
+        return True
+    subclasses = [each for each in type(connection).__mro__ if not each.__module__.startswith("django.")]
+    return all(_SESSION_METHODS.isdisjoint(vars(each)) for each in subclasses)
 
 
 def has_tenants(connection: BaseDatabaseWrapper) -> bool:
@@ -166,24 +238,23 @@ def has_tenants(connection: BaseDatabaseWrapper) -> bool:
     return hasattr(connection, "set_schema_to_public")
 
 
-# Like DISCARD ALL, which cannot be combined with other statements and would cost another round trip.
+# Like DISCARD ALL, which cannot be combined with other statements and would discard the prepared ones.
 _DISCARD = SQL(
     "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;"
     " DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
 )
-# Keeps the statements that psycopg or a pooler has prepared. This takes as long as the rest of the reset.
-_DEALLOCATE_FROM_SQL = SQL(
-    "DO $$ DECLARE own text; BEGIN"
-    " FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
-    " EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
+# This takes as long as the rest of the reset.
+_DEALLOCATE_WHERE = (
+    b"; DO $$ DECLARE own text; BEGIN"
+    b" FOR own IN SELECT name FROM pg_prepared_statements WHERE %s LOOP"
+    b" EXECUTE format('DEALLOCATE %%I', own); END LOOP; END $$"
 )
 
 
 def _build_reset_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> bytes:
     raw: RawConnection = connection.connection
     options = connection.settings_dict["OPTIONS"]
-    may_have_prepared = applied is None or raw.prepare_threshold is not None
-    parts: list[Composable] = [_DISCARD, _DEALLOCATE_FROM_SQL if may_have_prepared else SQL("DEALLOCATE ALL")]
+    parts: list[Composable] = [_DISCARD]
     settings = {**(applied or {"client_encoding": "UTF8"})}
     settings["application_name"] = raw.info.parameter_status("application_name") or ""
     if connection.timezone_name:
@@ -211,9 +282,9 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
 
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
     class WatchingCursor(cursor_class):  # type: ignore[misc]
-        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            session.record_statement(query)
-            return execute_interruptibly(super().execute, query, *args, **kwargs)
+        def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
+            session.record_statement(query, params)
+            return execute_interruptibly(super().execute, query, params, **kwargs)
 
         def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
             session.record_statement(query)
@@ -248,6 +319,6 @@ def reset_pooled_session(raw: RawConnection) -> None:
         return
     if not session.can_be_reset(raw):
         raise psycopg.OperationalError("A job has changed the attributes of this pooled connection.")
-    if session.needs_reset:
+    if session.needs_reset or session.is_direct:
         raw.autocommit = True
         session.reset(raw)

@@ -13,7 +13,7 @@ from django.db.models import Count, F, Func, Q, Value
 from psycopg import sql
 
 from django_pgqueue import JobContext, chain, group, operations, task
-from django_pgqueue.db.session_state import Session, get_session, is_familiar_statement
+from django_pgqueue.db.session_state import Session, get_session, is_familiar_statement, names_custom_setting
 from django_pgqueue.db.sessions import CURRENT_TRACKER, configure_worker_connections
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
@@ -59,6 +59,31 @@ def test_unfamiliar_statement_counts_as_a_change(statement: object) -> None:
 )
 def test_plain_statement_is_no_change_despite_its_names_and_layout(statement: str) -> None:
     assert is_familiar_statement(statement)
+
+
+@pytest.mark.parametrize(
+    ("statement", "params", "expected"),
+    [
+        ("SET app.tenant = 1", None, True),
+        ("/* a */ set\nlocal app.tenant TO 1", None, True),
+        ('SET SESSION "app.tenant" = 1', None, True),
+        (b"RESET app.tenant", None, True),
+        (sql.SQL("SET {} = 1").format(sql.Identifier("app", "tenant")), None, True),
+        ("SELECT pg_catalog.set_config('app.tenant', %s, true)", ["acme"], True),
+        ("SELECT set_config(%s, %s, true)", ["app.tenant", "acme"], True),
+        ("SELECT set_config(%(name)s, '', true)", {"name": "app.tenant"}, True),
+        ("SELECT set_config(%s, %s, true)", None, True),
+        ("SELECT set_config('app' || '.tenant', '', true)", None, True),
+        ("SELECT set_config(name, value, true) FROM wanted", None, True),
+        ("SELECT set_config(%s, %s, true)", ["statement_timeout", "1.5"], False),
+        ("SELECT set_config( 'search_path', %s, true)", ["a.b"], False),
+        ("SET LOCAL work_mem = '1.5MB'", None, False),
+        ("SELECT current_setting('app.tenant', true)", None, False),
+        ('UPDATE "a" SET "b" = "a"."c" WHERE "dataset"."id" = %s', ["app.tenant"], False),
+    ],
+)
+def test_custom_setting_is_recognized(statement: object, params: object, expected: bool) -> None:
+    assert names_custom_setting(statement, params) is expected
 
 
 def changes_session(work: Callable[[], object]) -> bool:
@@ -157,7 +182,7 @@ def use_the_queue(context: JobContext) -> None:
 def test_statements_of_the_queue_leave_session_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     statements: list[object] = []
 
-    def record(session: Session, statement: object) -> None:
+    def record(session: Session, statement: object, params: object = None) -> None:
         if CURRENT_TRACKER.get() is not None:  # Only jobs have a tracker.
             statements.append(statement)
 
