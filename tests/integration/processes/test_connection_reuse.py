@@ -6,6 +6,7 @@ import pytest
 
 from django_pgqueue.worker.attempt.connections import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
+from tests.integration.processes import cleanup_tasks
 from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness
 
@@ -107,3 +108,14 @@ def test_query_that_a_job_abandons_under_asyncio_run_is_cancelled(harness: Proce
         harness.enqueue_many("abandon_query", 4)
         harness.wait_all_done(4)
         harness.wait(lambda: not harness.sessions(worker, "job"), "the jobs' connections are closed", 10)
+
+
+@both_pools
+@pytest.mark.usefixtures("audit_table")
+def test_slot_is_replaced_only_if_a_block_outlives_its_job(harness: ProcessHarness, pool: str) -> None:
+    harness.worker(*FLAGS, "--pool", pool)
+    names = ("keep_generator_in_block", "free_generators_in_block", "free_generators_in_block")
+    first, second, third = (run(harness, f"{cleanup_tasks.__name__}.{name}") for name in names)
+    assert first != second == third
+    rows = harness.sql("SELECT generation FROM process_audit ORDER BY job_id, generation")
+    assert [row["generation"] for row in rows] == [2, 3, 2, 3]
