@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -19,17 +20,20 @@ from .. import conf
 from ..compat import task_backends
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
 from ..exceptions import InvalidPayload
-from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption
+from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption, suppress_errors
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task
 from ..tasks.batches import limit_count
 from .delivery import deliver
 from .messages import TOO_LARGE, encode_message
+from .recipients import RecipientLog
+from .reports import commit_independently, is_called_by_log_handler
 
 __all__ = ["EmailBackend"]
 
 MAX_MESSAGES = 100_000
+_Call = tuple["PgTask[..., None]", dict[str, Any]]  # An email task and its stored message.
 
 _email_task = task(
     backend=conf.get_email_task_backend(),
@@ -45,17 +49,25 @@ _email_task = task(
 @_email_task
 def send_email(message: dict[str, Any], using: str | None = None) -> None:
     """Deliver a message that the email backend has enqueued."""
-    deliver(message, using, EMAIL_TASK)
+    deliver(message, using, EMAIL_TASK, _load_recipient_log(EMAIL_TASK))
 
 
 @_email_task
 def send_email_report(message: dict[str, Any], using: str | None = None) -> None:
     """Deliver a message about an email job, such as the report of its failure to ADMINS."""
-    deliver(message, using, EMAIL_REPORT_TASK)
+    deliver(message, using, EMAIL_REPORT_TASK, _load_recipient_log(EMAIL_REPORT_TASK))
+
+
+def _load_recipient_log(task_path: str) -> RecipientLog:
+    job = CURRENT_JOB.get()  # If another task backend runs the email task, this is None or the sender's job.
+    return RecipientLog(job if job and job.lease.task == task_path else None)
 
 
 class EmailBackend(BaseEmailBackend):
     """An email backend that enqueues one job for each message, in the caller's transaction.
+
+    A message from a log handler, such as an error report to `ADMINS`, is enqueued outside that transaction. If that
+    fails, it is sent directly.
 
     Args:
         fail_silently: Whether to log a warning, instead of raising an exception, if the messages cannot be
@@ -108,16 +120,10 @@ class EmailBackend(BaseEmailBackend):
             InvalidTask: If there are more than 100,000 messages.
             ImproperlyConfigured: If the delivering backend or the queue is invalid.
         """
-        backend_class = conf.get_delivery_backend_class(self.using)
+        if is_called_by_log_handler():
+            return sum(map(self._send_report, email_messages))
+        calls = self._encode(email_messages)
         queue_name = conf.get_email_queue(self.queue_name)
-        calls: list[tuple[PgTask[..., None], dict[str, Any]]] = []
-        attachments: list[Any] = []
-        for message in limit_count(email_messages, MAX_MESSAGES, "emails"):
-            if message.recipients() and (email_task := _choose_task(message)):
-                stored = encode_message(message, backend_class)
-                if stored["attachments"] != attachments:  # A mailing holds one copy of its attachments.
-                    attachments = stored["attachments"]
-                calls.append((email_task, {**stored, "attachments": attachments}))
         try:
             if calls:
                 self._enqueue(calls, queue_name)
@@ -136,7 +142,47 @@ class EmailBackend(BaseEmailBackend):
             return 0
         return len(calls)
 
-    def _enqueue(self, calls: list[tuple[PgTask[..., None], dict[str, Any]]], queue_name: str) -> None:
+    def _send_report(self, message: EmailMessage) -> bool:
+        """Enqueue a log handler's message, or else deliver it. An exception would reach the code that logs."""
+        try:
+            if not (calls := self._encode([message])):
+                return False
+            if not self._enqueue_report(calls):
+                deliver(calls[0][1], self.using, EMAIL_REPORT_TASK, RecipientLog(None))
+        except Exception as error:
+            reraise_interruption(error)
+            logger.warning(
+                "Could not enqueue or send a log handler's email (%s), which is lost: %s",
+                EMAIL_REPORT_TASK,  # With this task, a handler that emails the record cannot cause another one.
+                type(error).__name__,
+                extra={**log_extra("email_not_enqueued"), "task": EMAIL_REPORT_TASK},
+            )
+            return False
+        return True
+
+    def _enqueue_report(self, calls: list[_Call]) -> bool:
+        with suppress_errors(Exception):
+            enqueue = partial(self._enqueue, calls, conf.get_email_queue(self.queue_name))
+            backend = task_backends[conf.get_email_task_backend()]
+            if is_queue_backend(backend) and backend.has_workers:
+                return commit_independently(enqueue, backend.database)
+            enqueue()
+            return True
+        return False
+
+    def _encode(self, email_messages: Iterable[EmailMessage]) -> list[_Call]:
+        backend_class = conf.get_delivery_backend_class(self.using)
+        calls: list[_Call] = []
+        attachments: list[Any] = []
+        for message in limit_count(email_messages, MAX_MESSAGES, "emails"):
+            if message.recipients() and (email_task := _choose_task(message)):
+                stored = encode_message(message, backend_class)
+                if stored["attachments"] != attachments:  # A mailing holds one copy of its attachments.
+                    attachments = stored["attachments"]
+                calls.append((email_task, {**stored, "attachments": attachments}))
+        return calls
+
+    def _enqueue(self, calls: list[_Call], queue_name: str) -> None:
         alias = conf.get_email_task_backend()
         backend = task_backends[alias]
         block: AbstractContextManager[None] = nullcontext()

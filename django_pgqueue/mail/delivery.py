@@ -1,51 +1,32 @@
-"""Pass a job's message to the delivering backend, and decide whether to retry an error. Email tasks call this.
+"""Pass a message to the delivering backend, and decide whether to retry. Email tasks and error reports call this.
 
-A server's reply or a backend's exception can quote the message. The job's failure is visible to operators, so
-it gets a description that is built only from parts that cannot contain the message. Only the worker's log gets
-the text.
+A server's reply or a backend's exception can quote the message, so only the worker's log gets its text.
 """
 
 from __future__ import annotations
 
-import re
 import smtplib
-import ssl
-from traceback import walk_tb
+from email.utils import formataddr, getaddresses
 from typing import Any
 
 import django
 from django.core import mail
-from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends import smtp
 
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
-from ..exceptions import DoNotRetry
+from ..exceptions import DoNotRetry, LeaseLost
 from ..log import CURRENT_JOB, log_extra, logger, suppress_errors
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
+from .errors import describe_error, is_permanent_error, is_permanent_reply, proves_not_sent
 from .messages import STANDARD_BACKENDS, decode_message
+from .recipients import RecipientLog
+from .smtp import SmtpObserver
 
 # Django's default is to wait forever, and a job's timeout cannot interrupt a thread that waits on a socket.
 SMTP_TIMEOUT_SECONDS = 60
 _MAX_LOGGED_CHARS = 500
 _REFUSED_STATUSES = {"rejected", "invalid", "failed"}  # Anymail's other statuses mean acceptance.
-# The backend cannot build a request from the message, so every attempt would raise the same error.
-_INVALID_MESSAGE_ERRORS = {
-    "anymail.exceptions.AnymailInvalidAddress",
-    "anymail.exceptions.AnymailSerializationError",
-    "anymail.exceptions.AnymailUnsupportedFeature",
-}
-_ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
-# These errors occur before the server has seen the message, or have a fixed text.
-_ERRORS_WITH_SAFE_TEXT = (
-    ImproperlyConfigured,
-    smtplib.SMTPAuthenticationError,
-    smtplib.SMTPConnectError,
-    smtplib.SMTPHeloError,
-    smtplib.SMTPNotSupportedError,
-    smtplib.SMTPServerDisconnected,
-    ssl.SSLError,
-)
 
 
 class EmailNotSent(Exception):
@@ -56,44 +37,170 @@ class EmailRejected(DoNotRetry):
     """Recorded when a delivery fails and must not be retried automatically."""
 
 
-def deliver(stored: dict[str, Any], using: str | None, task_path: str) -> None:
-    """Send a stored message through the mailer `using`, or raise EmailNotSent or EmailRejected."""
-    connection = message = sent_count = error = None
-    try:
-        connection = _create_connection(using or get_default_delivery_mailer())
-        message = decode_message(stored)
-        if isinstance(connection, STANDARD_BACKENDS):  # A service's API may refuse these headers.
-            message.extra_headers.update(stored["default_headers"])
-        connection.open()
-        sent_count = connection.send_messages([message])
-    except BaseException as caught:  # Anymail's post_send receivers can raise anything after the acceptance.
-        error = caught  # The failure is raised outside this clause, so that the error is not chained.
-        _log_error(task_path, get_class_path(error), error)
-    try:
-        if connection is not None:
-            connection.close()
-    except BaseException as caught:  # The outcome is already decided.
-        _log_error(task_path, get_class_path(caught), caught)
+def deliver(stored: dict[str, Any], using: str | None, task_path: str, log: RecipientLog) -> None:
+    """Send a stored message to its pending recipients through the mailer `using`.
 
-    # Anymail can raise or return 0 for an accepted message, and return 1 for a refused one.
-    anymail_status: Any = getattr(message, "anymail_status", None)
-    if statuses := set(getattr(anymail_status, "status", None) or ()) - {None}:
-        response = anymail_status.esp_response
-        if statuses & _REFUSED_STATUSES:
-            if error is None:
-                _log_error(task_path, "a refusal", getattr(response, "text", response))
-            if not getattr(response, "ok", True):
-                statuses.discard("unknown")  # Postmark refuses the whole request if one address is invalid.
-        if not statuses <= _REFUSED_STATUSES:
-            return
-        raise EmailRejected(f"The email service accepted no recipient: {', '.join(sorted(statuses))}.")
-    if isinstance(error, Exception):
-        raise _build_failure(error).with_traceback(error.__traceback__)
-    if error is not None:
-        raise error
-    if sent_count == 0:
-        raise EmailRejected(
-            "The delivering backend sent nothing. It may have cancelled the message or suppressed an error."
+    Raise EmailNotSent or EmailRejected unless every recipient now has the message.
+    """
+    delivery = _Delivery(task_path, log)
+    try:
+        delivery.send(stored, using)
+        failure = delivery.build_failure()
+        log.save_outcome(
+            "done" if failure is None else "failed" if isinstance(failure, EmailRejected) else None
+        )
+    finally:
+        delivery.close()
+    if failure is not None:
+        raise failure
+
+
+class _Delivery:
+    """One attempt to send a message."""
+
+    def __init__(self, task_path: str, log: RecipientLog) -> None:
+        self._task_path, self._log = task_path, log
+        self._connection: Any = None
+        self._recipients: list[str] = []
+        self._error: BaseException | None = None  # Why some recipients may still lack the message.
+
+    def send(self, stored: dict[str, Any], using: str | None) -> None:
+        """Send the message, and record the outcome in the log. Errors are kept for `build_failure()`."""
+        try:
+            message = decode_message(stored)
+            self._recipients = _split_addresses(message.recipients())
+            if self._is_settled():
+                return
+            self._connection = _create_connection(using or get_default_delivery_mailer())
+            if isinstance(self._connection, STANDARD_BACKENDS):  # A service's API may refuse these headers.
+                message.extra_headers.update(stored["default_headers"])
+            self._connection.open()
+            if isinstance(client := getattr(self._connection, "connection", None), smtplib.SMTP):
+                self._send_over_smtp(message, client)
+            else:
+                self._send_through_backend(message)
+        except BaseException as error:
+            self._record_error(error)
+
+    def build_failure(self) -> BaseException | None:
+        """Return the exception with which the attempt must end, if any. It is not chained to the backend's error."""
+        error, given_up = self._error, self._log.describe_failures()
+        if isinstance(error, LeaseLost) and not self._is_settled():
+            return error
+        if error is None or self._is_settled():
+            if not given_up:
+                return None
+            cause = f" The last error was {describe_error(error)}" if isinstance(error, Exception) else ""
+            return EmailRejected(given_up + cause)
+        if isinstance(error, EmailRejected) or not isinstance(error, Exception):
+            return error
+        failure_class = EmailRejected if is_permanent_error(error) else EmailNotSent
+        text = ". ".join(filter(None, [describe_error(error), given_up]))
+        return failure_class(text).with_traceback(error.__traceback__)
+
+    def close(self) -> None:
+        try:
+            if self._connection is not None:
+                self._connection.close()
+        except BaseException as error:  # The outcome is already decided.
+            self._log_error(get_class_path(error), error)
+
+    def _is_settled(self) -> bool:
+        return not self._log.is_empty and not self._log.filter_pending(self._recipients)
+
+    def _send_over_smtp(self, message: mail.EmailMessage, client: smtplib.SMTP) -> None:
+        observer = SmtpObserver(client, self._log)
+        sent_count = self._call_backend(message)
+        if not observer.was_used:  # A subclass has failed early, or has used another connection.
+            has_reconnected = self._connection.connection is not client
+            if has_reconnected and self._error is not None and not self._is_refusal(self._error):
+                self._log.record_transmission(self._recipients)
+            self._check_sent_count(sent_count)
+        elif observer.error is not None:
+            if self._error is None:
+                self._record_error(observer.error)
+        elif observer.refusals:
+            refusal = smtplib.SMTPRecipientsRefused(observer.refusals)
+            self._log_error("a refusal", refusal)
+            if not all(is_permanent_reply(*reply) for reply in observer.refusals.values()):
+                self._error = refusal
+
+    def _send_through_backend(self, message: mail.EmailMessage) -> None:
+        pending = self._log.filter_pending(self._recipients)
+        if pending != self._recipients:  # An API has no envelope apart from these fields.
+            for field in ("to", "cc", "bcc"):
+                setattr(message, field, self._log.filter_pending(_split_addresses(getattr(message, field))))
+            if not message.to:  # Most services require this field.
+                message.to, message.cc = message.cc, []
+        self._log.record_transmission(pending)
+        sent_count = self._call_backend(message)
+
+        # Anymail can raise or return 0 for an accepted message, and return 1 for a refused one.
+        status: Any = getattr(message, "anymail_status", None)
+        if set(getattr(status, "status", None) or ()) - {None}:
+            self._record_anymail_status(status, pending)
+        elif self._error is None:
+            if sent_count == 0:
+                self._log.record_not_sent(pending)
+            else:
+                self._log.record_accepted(pending)
+            self._check_sent_count(sent_count)
+        elif self._is_refusal(self._error) or _failed_before_anymail_request(status, self._error):
+            self._log.record_not_sent(pending)
+
+    def _record_anymail_status(self, status: Any, pending: list[str]) -> None:
+        response = status.esp_response
+        # Postmark refuses the whole request if one address is invalid, and calls the other recipients unknown.
+        refusals = _REFUSED_STATUSES if getattr(response, "ok", True) else {*_REFUSED_STATUSES, "unknown"}
+        refused = {to: each.status for to, each in status.recipients.items() if each.status in refusals}
+        if refused and self._error is None:
+            self._log_error("a refusal", getattr(response, "text", response))
+        self._error = None
+        self._log.record_refused(refused)
+        # The service may have omitted a recipient from its reply, or spelled the address differently.
+        others = [address for address in pending if not self._log.is_refused(address)]
+        if len(refused) < len(status.recipients):
+            self._log.record_accepted(others)
+        else:
+            self._log.record_refused(dict.fromkeys(others, min(refused.values())))
+
+    def _call_backend(self, message: mail.EmailMessage) -> int | None:
+        try:
+            sent_count: int | None = self._connection.send_messages([message])
+        except (
+            BaseException
+        ) as error:  # Anymail's post_send receivers can raise anything after the acceptance.
+            self._record_error(error)
+            return None
+        return sent_count
+
+    def _check_sent_count(self, sent_count: int | None) -> None:
+        if sent_count == 0:
+            self._error = EmailRejected(
+                "The delivering backend sent nothing. It may have cancelled the message or suppressed an error."
+            )
+
+    @staticmethod
+    def _is_refusal(error: BaseException) -> bool:
+        return proves_not_sent(error) or (isinstance(error, Exception) and is_permanent_error(error))
+
+    def _record_error(self, error: BaseException) -> None:
+        self._error = error
+        self._log_error(get_class_path(error), error)
+
+    def _log_error(self, label: str, reason: object) -> None:
+        text = UNRENDERABLE
+        with suppress_errors(Exception):
+            text = str(reason)[:_MAX_LOGGED_CHARS]
+        job = CURRENT_JOB.get()
+        # If a handler emails this record, the task's path ends the loop of reports.
+        logger.warning(
+            "Job %s (%s): the delivery ended with %s: %s",
+            job and job.lease.job_id,
+            self._task_path,
+            label.removeprefix("builtins."),
+            text,
+            extra={**log_extra("email_error", job and job.lease), "task": self._task_path},
         )
 
 
@@ -108,55 +215,18 @@ def _create_connection(using: str | None) -> Any:
     return connection
 
 
-def _log_error(task_path: str, label: str, reason: object) -> None:
-    text = UNRENDERABLE
-    with suppress_errors(Exception):
-        text = str(reason)[:_MAX_LOGGED_CHARS]
-    job = CURRENT_JOB.get()
-    # If a handler emails this record, the task's path in the subject ends the loop of reports.
-    logger.warning(
-        "Job %s (%s): the delivery ended with %s: %s",
-        job and job.lease.job_id,
-        task_path,
-        label.removeprefix("builtins."),
-        text,
-        extra=log_extra("email_error", job and job.lease),
-    )
+def _split_addresses(fields: list[str]) -> list[str]:
+    """Return one item for each mailbox. Anymail accepts several in one string."""
+    addresses: list[str] = []
+    for field in fields:
+        pairs = getaddresses([field])
+        is_list = len(pairs) > 1 and all("@" in address and address.isascii() for _name, address in pairs)
+        addresses += map(formataddr, pairs) if is_list else [field]
+    return addresses
 
 
-def _build_failure(error: Exception) -> Exception:
-    replies = _get_smtp_replies(error)
-    if isinstance(error, _ERRORS_WITH_SAFE_TEXT):
-        detail = str(error)
-    elif replies:
-        detail = ", ".join(sorted({_format_status(code, text) for code, text in replies}))
-    elif isinstance(error, OSError) and isinstance(error.errno, int):
-        detail = str(error.strerror)
-    elif isinstance(status := getattr(error, "status_code", None), int):  # For example, from Anymail.
-        detail = f"HTTP status {status}"
-    else:
-        detail = "(its text is only in the worker's log, because it may quote the message)"
-    # If every recipient was refused, nobody has the message, so a retry for some of them duplicates nothing.
-    is_permanent = replies and all(500 <= code < 600 for code, _text in replies)
-    name = get_class_path(error).removeprefix("builtins.")
-    return (EmailRejected if is_permanent or _is_message_invalid(error) else EmailNotSent)(
-        f"{name}: {detail}"
-    )
-
-
-def _is_message_invalid(error: Exception) -> bool:
-    # For a message that it cannot render, Django raises a plain ValueError, as a garbled reply could too.
-    functions = [frame.f_code for frame, _line in walk_tb(error.__traceback__)]
-    is_unrenderable = isinstance(error, ValueError) and mail.EmailMessage.message.__code__ in functions
-    return is_unrenderable or get_class_path(error) in _INVALID_MESSAGE_ERRORS
-
-
-def _get_smtp_replies(error: Exception) -> list[tuple[int, bytes | str]]:
-    if isinstance(error, smtplib.SMTPRecipientsRefused):
-        return list(error.recipients.values())
-    return [(error.smtp_code, error.smtp_error)] if isinstance(error, smtplib.SMTPResponseException) else []
-
-
-def _format_status(code: int, text: bytes | str) -> str:
-    enhanced = _ENHANCED_STATUS_CODE.match(text) if isinstance(text, bytes) else None
-    return f"{code} {enhanced[0].decode()}" if enhanced else str(code)
+def _failed_before_anymail_request(status: Any, error: BaseException) -> bool:
+    """Return whether the error came from a `pre_send` receiver, for example. Anymail wraps those of a request."""
+    is_api_error = any(base.__name__ == "AnymailAPIError" for base in type(error).__mro__)
+    is_unanswered = status is not None and status.esp_response is None
+    return is_unanswered and isinstance(error, Exception) and not is_api_error

@@ -22,20 +22,25 @@ from django.core import mail
 from django.utils import timezone
 from django.utils.translation import gettext_lazy
 
+from django_pgqueue import operations
 from django_pgqueue.exceptions import DoNotRetry, JobTimeout, Retry
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
 from tests.mail.attachments import BINARY, build_mime_parts
+from tests.mail.attempts import run_attempts
 from tests.mail.backends import SMTP, send_directly
 from tests.support.logs import get_email_error_records
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com", "bob@example.com"]
+EVERYONE = [*TO, "zoe@xn--bcher-kva.example", "zoe@bücher.example", "b@example.com", "zoë@example.com"]
 SUCCESS_REPLIES = {
     "amazon_ses": None,
     "brevo": {"messageId": "1"},
     "mailgun": {"id": "1", "message": "Queued."},
-    "mailjet": {"Messages": [{"Status": "success", "To": [{"Email": TO[0], "MessageID": 1}]}]},
+    "mailjet": {
+        "Messages": [{"Status": "success", "To": [{"Email": to, "MessageID": 1} for to in EVERYONE]}]
+    },
     "mandrill": [{"email": TO[0], "status": "sent"}],
     "postmark": {"ErrorCode": 0, "Message": "OK", "MessageID": "1"},
     "sparkpost": {"results": {"id": "1", "total_accepted_recipients": 2, "total_rejected_recipients": 0}},
@@ -223,11 +228,12 @@ class SilentBackend(mandrill.EmailBackend):
     [
         (("rejected", "invalid"), "failed"),
         (("failed", "failed"), "failed"),
-        (("rejected", "queued"), "done"),
-        (("failed", "unknown"), "done"),
+        (("rejected", "queued"), "failed"),
+        (("failed", "unknown"), "failed"),
+        (("sent", "unknown"), "done"),
     ],
 )
-def test_job_fails_if_every_recipient_is_refused(
+def test_job_fails_if_a_recipient_is_refused(
     service: Service, settings: Any, receiver: Any, variant: str, statuses: Any, state: str
 ) -> None:
     settings.ANYMAIL["IGNORE_RECIPIENT_STATUS"] = variant == "ignore status"
@@ -271,8 +277,19 @@ def test_message_that_django_cannot_render_fails_at_once(service: Service) -> No
 @pytest.mark.essential
 def test_refusal_of_some_recipients_is_logged(service: Service, caplog: Any) -> None:
     service.reply_with_statuses("rejected", "sent")
-    assert send_and_run() == "done"
+    assert send_and_run() == "failed"
     assert "rejected" in get_email_error_records(caplog)[0].getMessage()
+
+
+@pytest.mark.parametrize("to", [TO, [", ".join(TO)], [TO[0], "Bob <BOB@example.com>"]])
+def test_retry_skips_the_recipients_that_the_service_has_accepted(service: Service, to: list[str]) -> None:
+    service.reply_with_statuses("rejected", "sent")
+    mail.send_mail("Hi", "Text", None, to)
+    assert run_attempts() == "failed"
+    service.reply = SUCCESS_REPLIES["mandrill"]
+    operations.retry(Job.objects.get().pk)
+    assert run_attempts() == "done"
+    assert [each["email"] for each in json.loads(service.requests[1]["data"])["message"]["to"]] == [TO[0]]
 
 
 @pytest.mark.parametrize("fields", [{"tags": ["a", "b"]}, {"cc": ["nobody"]}, {"esp_extra": {"a": date.min}}])
@@ -286,7 +303,7 @@ def test_message_that_anymail_cannot_build_fails_at_once(
     assert service.requests == []
 
 
-@pytest.mark.parametrize("status_code", [200, 401, 503])
+@pytest.mark.parametrize("status_code", [200, 429, 503])
 def test_api_error_without_statuses_is_retried(service: Service, status_code: int) -> None:
     service.status_code, service.reply = status_code, {"status": "error"}
     assert send_and_run() == "scheduled"

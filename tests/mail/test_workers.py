@@ -23,8 +23,8 @@ pytestmark = pytest.mark.urls("tests.mail.urls")
 SIZE = 25 * 1024**2
 
 
-def start_worker(harness: ProcessHarness, server: MailServer, *flags: str) -> None:
-    harness.worker(
+def start_worker(harness: ProcessHarness, server: MailServer, *flags: str) -> Any:
+    return harness.worker(
         *flags, env={"DJANGO_SETTINGS_MODULE": "tests.mail.settings", "MAIL_PORT": str(server.port)}
     )
 
@@ -65,6 +65,24 @@ def test_password_reset_survives_an_outage_and_a_temporary_error(
     link = find_reset_link(accepted.get_content())
     assert Client().get(link, follow=True).context["validlink"]
     assert link not in harness.logs()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_killed_workers_send_at_most_two_copies(
+    harness: ProcessHarness, server: MailServer, pool: str
+) -> None:
+    EmailMessage("Hi", to=["ada@example.com"]).send()
+    server.before_confirming = "stall"
+    server.start()
+    for count in (1, 2):
+        worker = start_worker(harness, server, "--pool", pool)
+        harness.wait(lambda count=count: len(server.envelopes) == count, "the server has the message", 60)
+        worker.kill()
+    start_worker(harness, server, "--pool", pool)
+    harness.wait(lambda: harness.states() == {"failed": 1}, "the job fails", 60)
+    assert server.copies == {"ada@example.com": 2}
+    assert "may have arrived" in Failure.objects.latest("id").message
 
 
 @pytest.mark.slow

@@ -1,13 +1,11 @@
 """The examples of the email guide work."""
 
-import logging
 import re
 
 import django
 import pytest
 from django.core import mail
 from django.test import override_settings
-from django.utils.log import AdminEmailHandler
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
@@ -60,14 +58,3 @@ def test_mailers_example_enqueues(db: None) -> None:
 def test_decorator_example_delivers_to_outbox_through_queue(db: None) -> None:
     with load_example("queued_email"):
         assert_message_is_delivered_by_job()
-
-
-@pytest.mark.compat
-@needs_mailers
-def test_logging_example_sends_error_reports_without_a_job(db: None) -> None:
-    handler = AdminEmailHandler(using=load_example("LOGGING")["handlers"]["mail_admins"]["using"])
-    mailers = {**load_example("MAILERS"), "smtp": {"BACKEND": IN_MEMORY}}
-    with override_settings(MAILERS=mailers, ADMINS=["admin@example.com"]):
-        handler.emit(logging.makeLogRecord({"msg": "Broken", "levelname": "ERROR"}))
-    assert [message.to for message in mail.outbox] == [["admin@example.com"]]
-    assert not Job.objects.exists()

@@ -1,0 +1,139 @@
+"""Classify and describe the errors of delivering backends. `delivery` and `smtp` call this.
+
+A server's reply or a backend's exception can quote the message. The job's failure is visible to operators, so
+its description is built only from parts that cannot contain the message.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import smtplib
+import socket
+import ssl
+from collections.abc import Iterator
+from traceback import walk_tb
+from types import CodeType
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.mail import EmailMessage
+
+from ..serialization import get_class_path
+
+# The backend cannot build a request from the message, so every attempt would raise the same error.
+_INVALID_MESSAGE_ERRORS = {
+    "anymail.exceptions.AnymailInvalidAddress",
+    "anymail.exceptions.AnymailSerializationError",
+    "anymail.exceptions.AnymailUnsupportedFeature",
+}
+_ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
+_TOO_MANY_RECIPIENTS = re.compile(rb"5\.5\.3\b|too many recipients", re.IGNORECASE)
+_TEMPORARY_CLIENT_STATUSES = {408, 409, 423, 425, 429}
+_AWS_THROTTLING_CODE = re.compile("Throttl|LimitExceeded")  # These can have the status 400.
+# These errors occur before the server has seen the message, or have a fixed text.
+_ERRORS_WITH_SAFE_TEXT = (
+    ImproperlyConfigured,
+    smtplib.SMTPAuthenticationError,
+    smtplib.SMTPConnectError,
+    smtplib.SMTPHeloError,
+    smtplib.SMTPNotSupportedError,
+    smtplib.SMTPServerDisconnected,
+    ssl.SSLError,
+)
+_SETUP_ERRORS = (ImproperlyConfigured, ConnectionRefusedError, socket.gaierror, ssl.SSLCertVerificationError)
+# The names that urllib3, requests, httpx and botocore give to a failure to connect or to find credentials.
+_SETUP_ERROR_NAME = re.compile("Connect(Timeout|Error)|(New|Endpoint)Connection|Proxy|Credential")
+_SETUP_FUNCTIONS = {"connect", "create_connection", "do_handshake"}
+
+
+def is_permanent_error(error: Exception) -> bool:
+    """Return whether every later attempt would get the same error."""
+    if replies := _get_smtp_replies(error):
+        return all(is_permanent_reply(code, text) for code, text in replies)
+    if (status := _get_http_status(error)) is not None:
+        is_throttled = _AWS_THROTTLING_CODE.search(_get_aws_error_code(error))
+        return 400 <= status < 500 and status not in _TEMPORARY_CLIENT_STATUSES and not is_throttled
+    # For a message that it cannot render, Django raises a plain ValueError, as a garbled reply could too.
+    is_unrenderable = isinstance(error, ValueError) and EmailMessage.message.__code__ in _get_functions(error)
+    return is_unrenderable or get_class_path(error) in _INVALID_MESSAGE_ERRORS
+
+
+def is_permanent_reply(code: int, text: bytes | str) -> bool:
+    """Return whether an SMTP reply is a permanent refusal. RFC 5321, 4.5.3.1.10, makes the exception for 552."""
+    is_recipient_limit = code == 552 and isinstance(text, bytes) and _TOO_MANY_RECIPIENTS.search(text)
+    return 500 <= code < 600 and not is_recipient_limit
+
+
+def proves_not_sent(error: BaseException) -> bool:
+    """Return whether an error shows that the service has refused the message, or has never received it."""
+    for cause in _iter_causes(error):
+        codes = [code for code, _text in _get_smtp_replies(cause)] or [_get_http_status(cause) or 0]
+        functions = _get_functions(cause)
+        smtp_calls = {code.co_name for code in functions if code.co_filename == smtplib.__file__}
+        if (
+            min(codes) >= 300
+            or _get_aws_error_code(cause)
+            or isinstance(cause, _SETUP_ERRORS)
+            or _SETUP_ERROR_NAME.search(type(cause).__name__)
+            or (isinstance(cause, OSError) and cause.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH))
+            or (isinstance(cause, OSError) and any(code.co_name in _SETUP_FUNCTIONS for code in functions))
+            or (smtp_calls & {"sendmail", "starttls", "login"} and "data" not in smtp_calls)
+        ):
+            return True
+        if "data" in smtp_calls or "ReadTimeout" in type(cause).__name__:
+            break  # An earlier error may be that of another server, from which the backend has failed over.
+    return False
+
+
+def describe_error(error: Exception) -> str:
+    """Describe an error without quoting the message."""
+    if isinstance(error, _ERRORS_WITH_SAFE_TEXT):
+        detail = str(error)
+    elif replies := _get_smtp_replies(error):
+        detail = ", ".join(sorted({describe_reply(code, text) for code, text in replies}))
+    elif isinstance(error, OSError) and isinstance(error.errno, int):
+        detail = str(error.strerror)
+    elif (status := _get_http_status(error)) is not None:
+        detail = f"HTTP status {status}"
+    else:
+        detail = "(its text is only in the worker's log, because it may quote the message)"
+    return f"{get_class_path(error).removeprefix('builtins.')}: {detail}"
+
+
+def describe_reply(code: int, text: bytes | str) -> str:
+    """Return only the status codes of an SMTP reply."""
+    enhanced = _ENHANCED_STATUS_CODE.match(text) if isinstance(text, bytes) else None
+    return f"{code} {enhanced[0].decode()}" if enhanced else str(code)
+
+
+def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _get_functions(error: BaseException) -> list[CodeType]:
+    return [frame.f_code for frame, _line in walk_tb(error.__traceback__)]
+
+
+def _get_smtp_replies(error: BaseException) -> list[tuple[int, bytes | str]]:
+    if isinstance(error, smtplib.SMTPRecipientsRefused):
+        return list(error.recipients.values())
+    return [(error.smtp_code, error.smtp_error)] if isinstance(error, smtplib.SMTPResponseException) else []
+
+
+def _get_http_status(error: BaseException) -> int | None:
+    response = getattr(error, "response", None)
+    if isinstance(response, dict):  # From botocore.
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    else:
+        status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
+    return status if isinstance(status, int) else None
+
+
+def _get_aws_error_code(error: BaseException) -> str:
+    response = getattr(error, "response", None)
+    details = response.get("Error") if isinstance(response, dict) else None
+    return str(details.get("Code", "")) if isinstance(details, dict) else ""

@@ -1,0 +1,84 @@
+"""Follow a message through the `smtplib` connection of Django's SMTP backend. `delivery` uses this.
+
+The backend discards the replies for individual recipients, and does not tell whether an error came before or after the
+server had the message. Wrapping the open connection's methods also works for a project's subclass of the backend.
+"""
+
+from __future__ import annotations
+
+import smtplib
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from .errors import describe_reply, is_permanent_reply
+from .recipients import RecipientLog
+
+_CHUNK_BYTES = 16 * 1024
+
+
+class SmtpObserver:
+    """Sends only to the pending recipients, and records what the server replies for each.
+
+    Attributes:
+        was_used: Whether the backend has sent through the connection.
+        error: The last error of a transmission, which the backend may have suppressed.
+        refusals: The replies for the recipients that the server has refused, temporarily or permanently.
+    """
+
+    def __init__(self, client: smtplib.SMTP, log: RecipientLog) -> None:
+        self.was_used = False
+        self.error: Exception | None = None
+        self.refusals: dict[str, tuple[int, bytes]] = {}
+        self._client, self._log = client, log
+        self._envelope: list[str] = []  # The recipients that the server has agreed to.
+        self._is_transmitted = False
+        self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
+        vars(client).update(sendmail=self.sendmail, rcpt=self.rcpt, send=self.send)
+        # Otherwise, the kernel buffers megabytes, and their upload counts toward the timeout for the reply.
+        with suppress(AttributeError, OSError):  # Windows lacks the option.
+            client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * _CHUNK_BYTES)  # type: ignore[union-attr]
+
+    def sendmail(self, from_addr: str, to_addrs: str | Sequence[str], *args: Any, **kwargs: Any) -> Any:
+        self.was_used = True
+        pending = self._log.filter_pending([to_addrs] if isinstance(to_addrs, str) else to_addrs)
+        if not pending:
+            return {}
+        self._envelope, self._is_transmitted = [], False
+        try:
+            refusals = self._sendmail(from_addr, pending, *args, **kwargs)
+        except Exception as error:
+            self.error = error
+            if isinstance(error, smtplib.SMTPDataError) and self._is_transmitted and error.smtp_code >= 400:
+                self._log.record_not_sent(self._envelope)
+            raise
+        self._log.record_accepted(self._envelope)
+        return refusals
+
+    def rcpt(self, recip: str, *args: Any, **kwargs: Any) -> tuple[int, bytes]:
+        code, text = reply = self._rcpt(recip, *args, **kwargs)
+        if code in (250, 251):
+            self._envelope.append(recip)
+        else:
+            self.refusals[recip] = reply
+            if is_permanent_reply(code, text):
+                self._log.record_refused({recip: describe_reply(code, text)})
+        return reply
+
+    def send(self, data: Any) -> None:
+        """Send the message in chunks, because a socket's timeout limits a whole call of `sendall()`."""
+        if not (isinstance(data, bytes) and data.endswith(b"\r\n.\r\n")):  # A command.
+            self._send(data)
+            return
+        *offsets, last_offset = range(0, len(data), _CHUNK_BYTES)
+        try:
+            for offset in offsets:
+                self._send(data[offset : offset + _CHUNK_BYTES])
+            # The server discards a message whose end it has not received.
+            self._log.record_transmission(self._envelope)
+            self._is_transmitted = True
+            self._send(data[last_offset:])
+        except BaseException:
+            self._client.close()  # The server would take QUIT for a line of the message, and not reply.
+            raise
