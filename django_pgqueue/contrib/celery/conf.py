@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
+from math import inf, nan
 from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
@@ -59,9 +61,49 @@ def get_backend() -> PgQueueBackend:
 def get_time_limits(celery_task: Any) -> tuple[float | None, float | None]:
     """Return a task's hard and soft time limits. Before Celery 5.7, a task does not inherit them from the settings."""
     conf = celery_task.app.conf
-    hard = celery_task.time_limit or conf.task_time_limit
-    soft = celery_task.soft_time_limit or conf.task_soft_time_limit
-    return float(hard) if hard else None, float(soft) if soft else None
+    return (
+        parse_limit("time_limit", celery_task.time_limit or conf.task_time_limit),
+        parse_limit("soft_time_limit", celery_task.soft_time_limit or conf.task_soft_time_limit),
+    )
+
+
+def parse_limit(name: str, value: Any) -> float | None:
+    """Convert a limit to a number, or to None if it is empty or zero. Raise ImproperlyConfigured if it is invalid.
+
+    Celery does not convert its settings, so a value from the environment is a string, even in a message.
+    """
+    try:
+        number = float(value or 0)
+    except (TypeError, ValueError):
+        number = nan
+    if not 0 <= number < inf:
+        raise ImproperlyConfigured(f"Celery's {name} must be a positive number or None, got {value!r}.")
+    return number or None
+
+
+def parse_time_limits(limits: Sequence[Any] | None) -> tuple[float | None, float | None]:
+    """Convert the hard and soft time limits of a message to seconds."""
+    hard, soft = limits or (None, None)
+    return parse_limit("time_limit", hard), parse_limit("soft_time_limit", soft)
+
+
+def parse_concurrency(conf: Any) -> int | None:
+    """Return the number of slots that Celery's worker would have, or None if it would ignore `worker_concurrency`."""
+    value = conf.worker_concurrency
+    if count := internals.resolve_auto_concurrency(value, is_prefork=conf.worker_pool != "threads"):
+        return count
+    try:
+        count = int(value or 0)
+    except ValueError:
+        return None
+    if count < 0:
+        raise ImproperlyConfigured(f"Celery's worker_concurrency cannot be negative, got {value!r}.")
+    return count or get_default_concurrency()
+
+
+def get_default_concurrency() -> int:
+    """Return the number of slots that Celery's worker has by default."""
+    return os.cpu_count() or 2
 
 
 def get_max_attempts(app: Any, celery_task: Any) -> int:
