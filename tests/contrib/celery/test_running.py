@@ -300,9 +300,36 @@ def test_fenced_writes_roll_back_unless_the_task_returns(
 
 
 @both_fences
-def test_task_that_retries_and_then_returns_keeps_its_fenced_writes(site: Site, key: str, task: str) -> None:
-    celery_id = site.run(f"{task}.delay(key, 'retry and return').id", key=key)
-    assert len(site.wait_for_jobs(celery_id)) == site.count_rows(key) == 2
+@pytest.mark.compat
+@pytest.mark.parametrize("ending", ["retry and return", "retry and ignore"])
+def test_retry_that_is_not_raised_rolls_back_fenced_writes(
+    each_site: Site, key: str, task: str, ending: str
+) -> None:
+    source = f"{task}.apply_async([key, ending], task_id=key, link=record.si(key=key).set(task_id=key + '-next')).id"
+    each_site.run(source, key=key, ending=ending)
+
+    assert [job.state for job in each_site.wait_for_jobs(key)] == ["done", "done"]
+    assert each_site.count_rows(key) == len(each_site.wait_for_jobs(f"{key}-next")) == 1
+    each_site.wait_for_note(key, "on_commit")
+    assert sorted(each_site.events(key)) == ["on_commit", "record"]
+
+
+@both_fences
+@pytest.mark.compat
+@pytest.mark.parametrize("next_step", ["None", "record.s(key=key)", "record.si(key=key)"])
+def test_unserializable_result_rolls_back_fenced_writes_and_next_steps(
+    each_site: Site, key: str, task: str, next_step: str
+) -> None:
+    options = f"task_id=key, link={next_step}, link_error=record_error.s(key)"
+
+    state, error = each_site.call(f"{task}.apply_async([key, 'unserializable'], {options})", key=key)
+
+    assert state == "FAILURE" and "EncodeError" in error
+    (job,) = each_site.wait_for_jobs(key)
+    assert (job.state, each_site.count_rows(key), each_site.events(key)) == ("failed", 0, ["error callback"])
+    assert not each_site.sql(
+        "SELECT 1 FROM django_pgqueue_job WHERE headers @> %s", f'{{"parent_job": {job.id}}}'
+    )
 
 
 @both_fences
