@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 import kombu
+from kombu.exceptions import EncodeError
 from kombu.utils import json
 
 # The dictionary that kombu passes to a virtual transport: "body", "content-type", "content-encoding", "headers" and
@@ -32,6 +35,26 @@ def decode_message(text: str) -> RawMessage:
     if message.pop("body-encoding", None):
         message["body"] = b64decode(message["body"])
     return message
+
+
+def refuse_missing_dates(message: RawMessage, body: object) -> None:
+    """Raise EncodeError if a message's JSON has turned pandas's NaT into the year 1. `body` is the original value."""
+    if message["content-type"] != "application/json":
+        return
+    text = message["body"]
+    if not isinstance(text, str) or "0001-01-01T" in text:  # A compressed body cannot be searched.
+        with suppress(TypeError):  # The project has replaced kombu's serializer.
+            json.dumps(body, cls=_MissingDateFinder)
+
+
+class _MissingDateFinder(json.JSONEncoder):
+    def default(self, value: Any) -> Any:
+        encoded = super().default(value)
+        if isinstance(value, datetime) and value != value and "0001-01-01T" in str(encoded):
+            raise EncodeError(
+                "An argument of the task is a missing date (NaT), which would arrive as the year 1. Use None instead."
+            )
+        return encoded
 
 
 def open_message(message: RawMessage, *, accept: Collection[str] | None, redelivered: bool = False) -> Any:
