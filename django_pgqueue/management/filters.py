@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandParser
 from django.db.models import Q, TextField
-from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast, Concat, Now
 from django.utils.dateparse import parse_datetime
 
 from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
+from ..db.sql import select_ids
 from ..models import Job
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.jobs import validate_and_build_move_operation
@@ -73,7 +73,7 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     if isinstance(options["ids"], str | bytes | int):  # The string "34" would select the jobs 3 and 4.
         raise usage_error(f"ids must be a list of job IDs, got {options['ids']!r}.")
     if options["ids"]:
-        jobs = jobs.filter(pk__in=[parse_job_id(text) for text in options["ids"]])
+        jobs = jobs.filter(pk__in=select_ids(parse_job_id(text) for text in options["ids"]))
     if options["state"] is not None:
         jobs = jobs.filter(state__in=parse_states(options["state"]))
     elif default_states and not options["ids"]:
@@ -126,9 +126,7 @@ def apply_where_options(
     matches = (
         job.pk for job, _ in iter_stored_jobs(candidates, newest_first=newest_first) if matcher.select(job)
     )
-    # One array parameter, because the number of parameters is limited.
-    ids = RawSQL("SELECT unnest(%s::bigint[])", [list(islice(matches, limit))])
-    return jobs.filter(pk__in=ids), matcher.unnamed
+    return jobs.filter(pk__in=select_ids(islice(matches, limit))), matcher.unnamed
 
 
 def _parse_where_option(term: str) -> NameValueFilter:

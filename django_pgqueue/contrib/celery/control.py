@@ -16,6 +16,7 @@ from kombu.exceptions import KombuError
 from ... import operations
 from ...constants import CELERY_MESSAGE_ARGUMENT, EXTERNAL_ID_HEADER, WAITING_STATES, State
 from ...db.routing import get_backend_databases
+from ...db.sql import select_ids
 from ...jobs.callbacks import skip_callbacks_on_cancellation
 from ...models import Job
 from ...models.querysets import match_indexed_header
@@ -118,8 +119,8 @@ def _cancel_unstarted_jobs(jobs: QuerySet[Job], *, report: bool = True) -> int:
     with transaction.atomic(using=jobs.db):
         ids = list(jobs.select_for_update(skip_locked=True).values_list("pk", flat=True))
         if not report:  # Only a chord's members, which cannot be retried, must still be reported.
-            others = Job.objects.using(jobs.db).filter(pk__in=ids).exclude(payload__has_key="retry_refusal")
-            skip_callbacks_on_cancellation(others)
+            locked = Job.objects.using(jobs.db).filter(pk__in=select_ids(ids))
+            skip_callbacks_on_cancellation(locked.exclude(payload__has_key="retry_refusal"))
         return operations.cancel(ids, by=ACTOR, using=jobs.db).changed
 
 

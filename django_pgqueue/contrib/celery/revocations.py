@@ -16,7 +16,8 @@ from ...models.revocation import REVOCATION_PERIOD, Revocation
 
 def record_revocations(keys: Sequence[str], *, using: str) -> None:
     """Revoke the messages that have one of these Celery IDs or "name=value" stamps."""
-    Revocation.objects.using(using).bulk_create(Revocation(key=_hash_key(key)) for key in keys)
+    revocations = [Revocation(key=_hash_key(key)) for key in keys]
+    Revocation.objects.using(using).bulk_create(revocations, batch_size=10_000)  # Parameters are limited.
 
 
 # This runs for every job and rarely finds a row, so it must be quick to build and to plan. Takes no lock.
