@@ -55,7 +55,10 @@ def test_shutdown_timeout_does_not_exit_process_when_run_through_call_command() 
 @pytest.mark.django_db(transaction=True)
 def test_worker_without_a_shutdown_timeout_waits_for_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
     provider = SimpleNamespace(
-        import_tasks=list, get_task_names=list, get_worker_defaults=lambda: {"shutdown_timeout": None}
+        import_tasks=list,
+        get_task_names=list,
+        find_dedicated_queues=list,
+        get_worker_defaults=lambda: {"shutdown_timeout": None},
     )
     monkeypatch.setitem(task_providers, "other", provider)
     monkeypatch.setattr(
