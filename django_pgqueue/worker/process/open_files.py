@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import gc
 import io
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -24,9 +25,8 @@ _COMPRESSED_TYPES = {"gzip": "GzipFile", "bz2": "BZ2File", "lzma": "LZMAFile", "
 # The garbage collector does not list frozen objects. The keys are the objects' IDs.
 _frozen_plain_files: WeakValueDictionary[int, Any] = WeakValueDictionary()
 _frozen_compressed_files: WeakValueDictionary[int, Any] = WeakValueDictionary()
-register_at_fork(
-    after_in_child=_frozen_compressed_files.clear
-)  # Only one process can end a compressed stream.
+# Only one process can end a compressed stream.
+register_at_fork(after_in_child=_frozen_compressed_files.clear)
 
 
 def freeze_objects() -> None:
@@ -62,11 +62,16 @@ def finish_open_files() -> None:
 class _FileFinisher:
     """An `atexit` handler that acts when Python discards it, because the project's handlers may still use the files."""
 
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+
     def __call__(self) -> None:
         """Do nothing, because the handlers that were registered earlier have not run yet."""
 
     def __del__(self) -> None:
-        finish_open_files()
+        # A process that multiprocessing forks discards the handlers too, but the buffers are its parent's to write.
+        if os.getpid() == self._pid:
+            finish_open_files()
 
 
 def find_instances(objects: Sequence[object], *types: type) -> list[Any]:

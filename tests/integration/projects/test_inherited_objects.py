@@ -132,3 +132,22 @@ def test_only_seeded_generators_repeat_their_numbers_in_each_child(
     results = [row[0] for row in site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")]
     assert len({number for unseeded, _, _ in results for number in unseeded}) == 15
     assert all(seeded == expected for _, seeded, expected in results)
+
+
+def test_process_that_a_job_forks_leaves_the_files_of_the_job_alone(site: Project) -> None:
+    source = """
+        import atexit, gzip, multiprocessing
+
+        @task
+        def export():
+            with open("orders", "w") as plain, gzip.open("orders.gz", "wt") as compressed:
+                for file in (plain, compressed):
+                    print("header", file=file)
+                # Newer versions of multiprocessing discard the exit handlers themselves.
+                process = multiprocessing.get_context("fork").Process(target=atexit._clear)
+                process.start()
+                process.join()
+    """
+    run_jobs(site, source, ["export"])
+    assert (site.folder / "orders").read_text() == "header\n"
+    assert gzip.decompress((site.folder / "orders.gz").read_bytes()) == b"header\n"
