@@ -209,6 +209,10 @@ def test_different_values_never_give_the_same_key(template: str) -> None:
         ("{a}-{b}", [UUID(int=7), UUID(int=8)]),
         ("{a}-{b}-{c}", [date(2027, 1, 5), -1, "a-b"]),
         ("{a}:{b}", [datetime(2027, 1, 5, 6, tzinfo=UTC), 7]),
+        ("{a}:{b}", ["2027-01-05T06:00:00.000Z", 7]),
+        ("{a}-{b}", ["2027-01-05T06:00", 7]),
+        ("{a}-{b}", [-33.9, 18.4]),
+        ("{a}-{b}", ["6F9619FF-8B86-D011-B42D-00C04FC964FF", 7]),
         ("{a}-{a}", ["a-b"]),
     ],
 )

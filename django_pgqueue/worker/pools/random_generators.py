@@ -62,9 +62,8 @@ class UnseededGenerators:
         for sequence in self._sequences:  # Generator.spawn() derives its generators from these.
             sequence.__init__(**{**sequence.state, "entropy": None})
         for bit_generator in self._bit_generators:
-            if type(bit_generator).__module__.startswith(
-                "numpy."
-            ):  # Another library's may need more arguments.
+            # Another library's generator may need more arguments.
+            if type(bit_generator).__module__.startswith("numpy."):
                 bit_generator.state = type(bit_generator)(bit_generator._seed_seq).state
         for legacy in self._legacy_generators:  # Each may have a normal variate in reserve.
             legacy.set_state({**legacy.get_state(legacy=False), "has_gauss": 0})
