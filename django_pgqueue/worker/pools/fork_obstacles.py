@@ -16,7 +16,8 @@ import stat
 import threading
 import time
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ..options import Address
@@ -24,6 +25,7 @@ from ..process.open_files import find_compressed_files, get_all_objects
 from ..process.telemetry import flush_log_records, flush_spans
 from ..service import run_in_threads
 from .reporting_channels import ReportingChannels, disconnect_reporting_clients
+from .taken_ports import LOOPBACK_HOSTS
 
 with suppress(ImportError):  # Windows has no such module.
     import fcntl
@@ -225,15 +227,33 @@ def _get_log_handlers() -> set[logging.Handler]:
 
 def _get_peer_address(descriptor: int) -> object:
     """Return the address to which a socket is connected, or None for any other file and for a sender of datagrams."""
-    with suppress(OSError):  # The descriptor is closed, or is not a connected socket.
-        is_blocking = os.get_blocking(descriptor)
-        sock = socket.socket(fileno=descriptor)
-        try:
-            address = sock.getpeername()  # It is empty for a socket pair.
-            is_connection = sock.type in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET) or address == ""
-            return address if is_connection else None
-        finally:
-            sock.detach()
-            if socket.getdefaulttimeout() is not None:  # It has changed the descriptor's mode.
-                os.set_blocking(descriptor, is_blocking)
+    with (
+        suppress(OSError),
+        _borrow_socket(descriptor) as sock,
+    ):  # It may be closed, or not a connected socket.
+        address = sock.getpeername()  # It is empty for a socket pair.
+        is_connection = sock.type in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET) or address == ""
+        return address if is_connection else None
     return None
+
+
+def find_listening_ports() -> tuple[int, ...]:
+    """Return the port of each TCP socket on which this process listens."""
+    ports = []
+    for path in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError), _borrow_socket(int(path.name)) as sock:
+            if sock.family in LOOPBACK_HOSTS and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                ports.append(sock.getsockname()[1])
+    return tuple(ports)
+
+
+@contextmanager
+def _borrow_socket(descriptor: int) -> Iterator[socket.socket]:
+    is_blocking = os.get_blocking(descriptor)
+    sock = socket.socket(fileno=descriptor)
+    try:
+        yield sock
+    finally:
+        sock.detach()
+        if socket.getdefaulttimeout() is not None:  # It has changed the descriptor's mode.
+            os.set_blocking(descriptor, is_blocking)

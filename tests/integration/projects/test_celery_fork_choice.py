@@ -137,8 +137,9 @@ def test_metrics_server_from_worker_init_serves_the_metrics_of_jobs(
         def serve(**kwargs):
             multiprocess.MultiProcessCollector(registry := CollectorRegistry())
             file = Path("port")
-            server, _ = start_http_server(int(file.read_text()) if file.exists() else 0, "127.0.0.1", registry)
-            file.write_text(str(server.server_port))
+            port = int(file.read_text()) if file.exists() else 0
+            server, _ = start_http_server(port, "127.0.0.1", registry)
+            file.write_text(str(port or server.server_port))
 
         @signals.worker_process_init.connect
         def count(**kwargs):
@@ -150,3 +151,24 @@ def test_metrics_server_from_worker_init_serves_the_metrics_of_jobs(
     """
     result, output = run_probe(site, source)
     assert result == method and "orders_total 1.0" in output
+
+
+@pytest.mark.parametrize(
+    ("module", "wrap"), [("settings", str), ("tasks", in_worker_init)], ids=["at import", "in worker_init"]
+)
+def test_spawned_children_start_although_the_project_opens_a_port(site: Project, module: str, wrap) -> None:
+    source = """
+        global pipe
+        import os, pathlib, prometheus_client
+
+        file = pathlib.Path("port")
+        port = int(file.read_text()) if file.exists() else 0
+        server, _ = prometheus_client.start_http_server(port, "127.0.0.1")
+        file.write_text(str(port or server.server_port))
+        pipe = os.pipe()
+        print("Set up the rest.")
+    """
+    site.append(f"mysite/{module}.py", wrap(source))
+    method, output = run_probe(site, "")
+    assert method == "spawned" and "Traceback" not in output
+    assert output.count("Set up the rest.") == 2
