@@ -23,7 +23,7 @@ from django.db import Error, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic, TransactionManagementError, get_connection
 
-from ...db.connections import force_close_connection
+from ...db.connections import force_close_connection, get_atomic_blocks
 from ...db.driver import execute_with_timeout
 from ...db.errors import is_query_cancelled
 from ...log import CURRENT_JOB
@@ -32,7 +32,7 @@ from ...log import CURRENT_JOB
 ROLLBACK_TIMEOUT_SECONDS = 1.0
 
 _OPEN_BLOCKS = "pgqueue_open_blocks"  # An attribute of a connection.
-_IS_LISTED = "pgqueue_is_listed"  # An attribute of a block. One that began before the guards is in no list.
+_IS_LISTED = "pgqueue_is_listed"  # An attribute of a block that has ever been in a list.
 _install_lock = threading.Lock()
 _is_installed = False
 
@@ -76,32 +76,35 @@ def _enter_block(enter: Callable[[Atomic], Any], block: Atomic) -> Any:
     blocks.append(block)
     try:
         return enter(block)
-    except (
-        Exception
-    ):  # After an interruption, a library may consider the block open, so it stays in the list.
+    except Exception:
+        # After an interruption, a library may consider the block open, so it stays in the list.
         blocks.remove(block)
         raise
 
 
-def _exit_block(exit_: Callable[..., Any], block: Atomic, exc_type: object, *exc_info: object) -> Any:
+def _exit_block(exit_: Callable[..., Any], block: Atomic, exc_type: object, *args: Any, **kwargs: Any) -> Any:
     connection = get_connection(block.using)
     blocks = vars(connection).get(_OPEN_BLOCKS, [])
+    ended = block
     if block not in blocks:
-        if _IS_LISTED not in vars(block):
-            return exit_(block, exc_type, *exc_info)
-        if exc_type is not None:
-            return None
-        raise TransactionManagementError(
-            f"Cannot commit an atomic() block that began on another connection to {connection.alias!r}, for example "
-            "in an earlier job's generator. Finish or close such a generator in the job that started it."
-        )
+        django_blocks = get_atomic_blocks(connection)
+        if _IS_LISTED in vars(block) and block not in django_blocks:
+            if exc_type is not None:
+                return None
+            raise TransactionManagementError(
+                f"Cannot commit an atomic() block that began on another connection to {connection.alias!r}, for "
+                "example in an earlier job's generator. Finish or close such a generator in the job that started it."
+            )
+        # The block began before the guards, or the caller ends the innermost block through a new instance.
+        ended = django_blocks[-1] if django_blocks else block
     try:
-        return exit_(block, exc_type, *exc_info)
+        return exit_(block, exc_type, *args, **kwargs)
     except Error as error:
         _raise_hidden_interruption(connection, error)
         raise
     finally:
-        blocks.remove(block)
+        if ended in blocks:
+            blocks.remove(ended)
 
 
 def _commit(commit: Callable[[BaseDatabaseWrapper], None], connection: BaseDatabaseWrapper) -> None:
