@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary
 import psycopg
 from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.abc import AdaptContext
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from ..log import CURRENT_JOB
@@ -86,13 +87,16 @@ def _is_familiar_sql(statement: str) -> bool:
 _is_familiar_cached_sql = lru_cache(maxsize=512)(_is_familiar_sql)
 
 
-def names_custom_setting(statement: object, params: object = None) -> bool:
+def names_custom_setting(
+    statement: object, params: object = None, context: AdaptContext | None = None
+) -> bool:
     """Return whether a statement may set a setting such as `app.tenant`, even if only for its transaction.
 
     PostgreSQL never forgets such a name. For the rest of the session, the setting reads as '' instead of NULL.
+    `context` is the cursor or connection whose adapters convert the literals of a composed statement.
     """
     if isinstance(statement, Composable):
-        statement = statement.as_string(None)
+        statement = statement.as_string(context)
     text = (statement.decode(errors="replace") if isinstance(statement, bytes) else str(statement)).lower()
     if "set" not in text:  # The patterns are slow on a long statement.
         return False
@@ -169,14 +173,14 @@ class Session:
         self._reset_sql = _build_reset_sql(connection, settings)
         self._may_have_prepared = not self.is_direct or raw.prepare_threshold is not None
 
-    def record_statement(self, statement: object, params: object = None) -> None:
+    def record_statement(self, cursor: AdaptContext, statement: object, params: object = None) -> None:
         """Note a statement that is about to run. `params` is None if the parameters are unknown."""
         self.is_used = True
         if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
             job.connections.statement_count += 1
         is_familiar = is_familiar_statement(statement)
         if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
-            self.has_custom_setting = names_custom_setting(statement, params)
+            self.has_custom_setting = names_custom_setting(statement, params, cursor)
         if self.change is not None or is_familiar:
             return
         self.needs_reset = True
@@ -283,21 +287,21 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
     class WatchingCursor(cursor_class):  # type: ignore[misc]
         def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
-            session.record_statement(query, params)
+            session.record_statement(self, query, params)
             return execute_interruptibly(super().execute, query, params, **kwargs)
 
         def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            session.record_statement(query)
+            session.record_statement(self, query)
             return execute_interruptibly(super().executemany, query, *args, **kwargs)
 
         def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            session.record_statement(query)
+            session.record_statement(self, query)
             with interruptible_query(query):
                 yield from super().stream(query, *args, **kwargs)
 
         @contextmanager
         def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-            session.record_statement(statement)
+            session.record_statement(self, statement)
             with interruptible_query(statement), super().copy(statement, *args, **kwargs) as copy:
                 yield copy
 

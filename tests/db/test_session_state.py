@@ -182,7 +182,7 @@ def use_the_queue(context: JobContext) -> None:
 def test_statements_of_the_queue_leave_session_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     statements: list[object] = []
 
-    def record(session: Session, statement: object, params: object = None) -> None:
+    def record(session: Session, cursor: object, statement: object, params: object = None) -> None:
         if CURRENT_TRACKER.get() is not None:  # Only jobs have a tracker.
             statements.append(statement)
 

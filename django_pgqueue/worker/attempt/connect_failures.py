@@ -19,6 +19,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from ...db.connections import borrow_connection
 from ...db.errors import is_connect_failure, is_login_refused
+from ...db.sessions import CURRENT_TRACKER
 from ...jobs.running.claimed_job import AttemptOptions, ClaimedJob
 from ...jobs.running.reconnect import RECONNECT_INTERVAL_SECONDS
 
@@ -94,7 +95,9 @@ class ConnectFailures:
 def _try_to_connect(alias: str, *, keep: bool) -> Exception | None:
     """Return the error if the database refuses a connection. The task meets any other error itself."""
     try:
-        was_connected = connections[alias].connection is not None
+        tracker = CURRENT_TRACKER.get()
+        is_parked = tracker is not None and alias in tracker.parked
+        was_connected = is_parked or connections[alias].connection is not None
         with borrow_connection(alias):
             connections[alias].ensure_connection()
         if not (keep or was_connected):  # Hundreds of threads whose jobs run no query would fill the server.
