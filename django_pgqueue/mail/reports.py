@@ -15,7 +15,7 @@ from traceback import walk_stack
 from django.db import connections, transaction
 from django.utils.log import AdminEmailHandler
 
-from ..db.connections import in_application_transaction, in_testcase_transaction
+from ..db.connections import in_application_transaction, in_test_transaction
 from ..db.routing import use_database
 
 ENQUEUE_TIMEOUT_SECONDS = 5.0
@@ -33,7 +33,7 @@ def commit_independently(enqueue: Callable[[], None], using: str) -> bool:
     A new thread has its own connection, may query while the caller runs an event loop, and can be abandoned if the
     database hangs. The threads share only the two events.
     """
-    if in_testcase_transaction(connections[using]):  # A job from another connection would outlive the test.
+    if in_test_transaction(connections[using]):  # A job from another connection would outlive the test.
         if not in_application_transaction(connections[using]):
             with suppress(Exception), transaction.atomic(using=using):
                 enqueue()

@@ -12,6 +12,8 @@ import pytest
 from django.core import mail
 from django.db import DatabaseError, connection, transaction
 
+from django_pgqueue import task
+from django_pgqueue.db.sql import ROW_IS_UNCOMMITTED
 from django_pgqueue.mail import reports
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
@@ -97,3 +99,18 @@ def test_report_in_a_test_case_arrives_and_leaves_no_job(db: None, server: MailS
         transaction.set_rollback(True)
     assert server.copies == {ROOT: 1}
     assert not Job.objects.exists()
+
+
+@task
+def log_error_in_a_job() -> None:
+    log_error()
+
+
+def test_report_from_a_job_in_a_test_case_uses_its_transaction(db: None, server: MailServer) -> None:
+    server.start()
+    log_error_in_a_job.enqueue()
+    run_jobs(until_idle=True)
+    assert server.copies == {ROOT: 1}
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {ROW_IS_UNCOMMITTED} FROM django_pgqueue_job")
+        assert cursor.fetchall() == [(True,), (True,)]
