@@ -18,7 +18,7 @@ from ..exceptions import DoNotRetry, LeaseLost
 from ..log import CURRENT_JOB, log_extra, logger, suppress_errors
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
-from .errors import describe_error, is_permanent_error, is_permanent_reply, proves_not_sent
+from .errors import describe_error, is_permanent_error, is_permanent_reply, may_have_sent
 from .messages import STANDARD_BACKENDS, decode_message
 from .recipients import RecipientLog
 from .smtp import SmtpObserver
@@ -117,7 +117,9 @@ class _Delivery:
                 self._log.record_transmission(self._recipients)
             self._check_sent_count(sent_count)
         elif observer.error is not None:
-            if self._error is None:
+            if sent_count:  # A subclass has recovered, such as through another server.
+                self._log.record_accepted(self._recipients)
+            elif self._error is None:
                 self._record_error(observer.error)
         elif observer.refusals:
             refusal = smtplib.SMTPRecipientsRefused(observer.refusals)
@@ -182,7 +184,7 @@ class _Delivery:
 
     @staticmethod
     def _is_refusal(error: BaseException) -> bool:
-        return proves_not_sent(error) or (isinstance(error, Exception) and is_permanent_error(error))
+        return not may_have_sent(error) or (isinstance(error, Exception) and is_permanent_error(error))
 
     def _record_error(self, error: BaseException) -> None:
         self._error = error

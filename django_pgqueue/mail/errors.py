@@ -14,6 +14,7 @@ import ssl
 from collections.abc import Iterator
 from traceback import walk_tb
 from types import CodeType
+from urllib.error import HTTPError
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail import EmailMessage
@@ -44,6 +45,10 @@ _SETUP_ERRORS = (ImproperlyConfigured, ConnectionRefusedError, socket.gaierror, 
 # The names that urllib3, requests, httpx and botocore give to a failure to connect or to find credentials.
 _SETUP_ERROR_NAME = re.compile("Connect(Timeout|Error)|(New|Endpoint)Connection|Proxy|Credential")
 _SETUP_FUNCTIONS = {"connect", "create_connection", "do_handshake"}
+_LOST_ANSWER_NAME = re.compile(
+    "Timeout|Disconnected|Connection(Reset|Aborted|Closed)|ProtocolError|ReadError|IncompleteRead|ChunkedEncoding"
+)
+_SOCKET_ERROR_MODULES = {"builtins", "http.client", "smtplib", "ssl"}
 
 
 def is_permanent_error(error: Exception) -> bool:
@@ -64,25 +69,61 @@ def is_permanent_reply(code: int, text: bytes | str) -> bool:
     return 500 <= code < 600 and not is_recipient_limit
 
 
-def proves_not_sent(error: BaseException) -> bool:
-    """Return whether an error shows that the service has refused the message, or has never received it."""
+def may_have_sent(error: BaseException) -> bool:
+    """Return whether a backend may have sent the message before it raised an error.
+
+    An `OSError` or a library's own exception is how a backend reports a failure, unless it hides the service's answer.
+    Python's other exceptions and database errors can just as well come from the code that follows a success.
+    """
+    is_answer_lost = False
+    statuses: list[int] = []
     for cause in _iter_causes(error):
-        codes = [code for code, _text in _get_smtp_replies(cause)] or [_get_http_status(cause) or 0]
-        functions = _get_functions(cause)
-        smtp_calls = {code.co_name for code in functions if code.co_filename == smtplib.__file__}
-        if (
-            min(codes) >= 300
-            or _get_aws_error_code(cause)
-            or isinstance(cause, _SETUP_ERRORS)
-            or _SETUP_ERROR_NAME.search(type(cause).__name__)
-            or (isinstance(cause, OSError) and cause.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH))
-            or (isinstance(cause, OSError) and any(code.co_name in _SETUP_FUNCTIONS for code in functions))
-            or (smtp_calls & {"sendmail", "starttls", "login"} and "data" not in smtp_calls)
-        ):
-            return True
-        if "data" in smtp_calls or "ReadTimeout" in type(cause).__name__:
+        if is_answer_lost and not _hides_answer(cause):
             break  # An earlier error may be that of another server, from which the backend has failed over.
-    return False
+        if _proves_not_sent(cause):
+            return False
+        is_answer_lost = _hides_answer(cause)
+        if is_answer_lost and type(cause).__module__ in _SOCKET_ERROR_MODULES:
+            break  # Other libraries wrap such an error, even one from a TLS handshake.
+        statuses += _iter_response_statuses(cause)
+    if is_answer_lost or statuses:
+        return is_answer_lost or max(statuses) < 400
+    is_unexpected = type(error).__module__ in ("builtins", "django.db.utils") and not isinstance(
+        error, OSError
+    )
+    return is_unexpected or not isinstance(error, Exception)
+
+
+def _proves_not_sent(error: BaseException) -> bool:
+    codes = [code for code, _text in _get_smtp_replies(error)] or [_get_http_status(error) or 0]
+    functions = _get_functions(error)
+    smtp_calls = {code.co_name for code in functions if code.co_filename == smtplib.__file__}
+    return bool(
+        min(codes) >= 300
+        or _get_aws_error_code(error)
+        or isinstance(error, _SETUP_ERRORS)
+        or _SETUP_ERROR_NAME.search(type(error).__name__)
+        or (isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH))
+        or (isinstance(error, OSError) and any(code.co_name in _SETUP_FUNCTIONS for code in functions))
+        or (smtp_calls & {"sendmail", "ehlo", "starttls", "login"} and "data" not in smtp_calls)
+    )
+
+
+def _hides_answer(error: BaseException) -> bool:
+    is_reading = any(code.co_name in ("getresponse", "getreply") for code in _get_functions(error))
+    return is_reading or any(_LOST_ANSWER_NAME.search(base.__name__) for base in type(error).__mro__)
+
+
+def _iter_response_statuses(error: BaseException) -> Iterator[int]:
+    """Yield the statuses of the HTTP responses that the error carries, or that the code which raised it held."""
+    if (status := _get_http_status(error)) is not None:
+        yield status
+    for frame, _line in walk_tb(error.__traceback__):
+        for value in list(frame.f_locals.values()):
+            if type(value).__name__.endswith("Response"):
+                status = getattr(value, "status_code", None) or getattr(value, "status", None)
+                if isinstance(status, int):
+                    yield status
 
 
 def describe_error(error: Exception) -> str:
@@ -128,6 +169,8 @@ def _get_http_status(error: BaseException) -> int | None:
     response = getattr(error, "response", None)
     if isinstance(response, dict):  # From botocore.
         status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    elif isinstance(error, HTTPError):
+        status = error.code
     else:
         status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
     return status if isinstance(status, int) else None

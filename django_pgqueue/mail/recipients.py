@@ -83,6 +83,7 @@ class RecipientLog:
     def record_accepted(self, addresses: Iterable[str]) -> None:
         for key in map(_digest, addresses):
             self._accepted.add(key)
+            self._refused.pop(key, None)
             del self._unconfirmed[key]
 
     def record_refused(self, reasons: Mapping[str, str]) -> None:
