@@ -50,6 +50,7 @@ class RecipientLog:
         return [address for address in addresses if self._is_pending(_digest(address))]
 
     def is_refused(self, address: str) -> bool:
+        """Return whether the address has been refused permanently."""
         return _digest(address) in self._refused
 
     def describe_failures(self) -> str:
@@ -81,12 +82,14 @@ class RecipientLog:
         self._unconfirmed -= Counter(set(map(_digest, addresses)))
 
     def record_accepted(self, addresses: Iterable[str]) -> None:
+        """Record that these addresses have the message."""
         for key in map(_digest, addresses):
             self._accepted.add(key)
             self._refused.pop(key, None)
             del self._unconfirmed[key]
 
     def record_refused(self, reasons: Mapping[str, str]) -> None:
+        """Record permanent refusals, which `reasons` describes by address."""
         for address, reason in reasons.items():
             self._refused[key := _digest(address)] = reason
             del self._unconfirmed[key]

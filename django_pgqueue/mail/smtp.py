@@ -57,6 +57,7 @@ class SmtpObserver:
         return refusals
 
     def rcpt(self, recip: str, *args: Any, **kwargs: Any) -> tuple[int, bytes]:
+        """Name a recipient, and remember the server's reply."""
         code, text = reply = self._rcpt(recip, *args, **kwargs)
         if code in (250, 251):
             self._envelope.append(recip)

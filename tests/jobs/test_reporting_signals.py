@@ -19,6 +19,7 @@ from django_pgqueue.constants import FailureKind, JobWriteKind, State, Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import send_terminated_job_signals
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
+from django_pgqueue.log import escape_reported_traceback
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
@@ -278,7 +279,7 @@ def test_django_logs_successes_and_failures(caplog) -> None:
         (record.name, record.exc_info[0]) for record in caplog.records if record.levelno >= logging.ERROR
     ]
     assert errors == [("django_pgqueue", LookupError), (name, LookupError)]
-    assert not logging.getLogger(name).filters
+    assert logging.getLogger(name).filters == [escape_reported_traceback]  # None of them drops a record.
 
 
 @pytest.mark.django_db(transaction=True)

@@ -29,7 +29,7 @@ def test_full_clean_reports_invalid_rule_and_time_zone_beside_other_errors() -> 
         Schedule(name="report", rule="0 25 * * *", time_zone="Mars").full_clean()
     assert error.value.message_dict == {
         "task": ["This field cannot be blank."],
-        "rule": ["'0 25 * * *': the hour must be 0 to 23."],
+        "rule": ["'0 25 * * *': the hour must be 0 to 23, not '25'."],
         "time_zone": ["'Mars' is not a known time zone. Use a name such as 'Europe/Berlin'."],
     }
 

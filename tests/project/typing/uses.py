@@ -50,7 +50,7 @@ async def crawl(context: JobContext, depth: int) -> dict[str, int]:
     return {"attempt": context.attempt, "depth": depth}
 
 
-BANK = Limit("bank-{country}", concurrency=2, rate=Rate(10, burst=3))
+BANK = Limit("country-{country}", concurrency=2, rate=Rate(10, burst=3))
 
 
 @task(limit="tenant-{tenant_id}", concurrency=2, rate=Rate(100, per=timedelta(minutes=1)))
