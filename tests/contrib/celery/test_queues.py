@@ -69,3 +69,18 @@ def test_options_and_settings_can_select_a_routed_queue(
     site.manage("runworker", "--batch", "--pool=threads", *flags)
 
     assert [job.state for job in site.jobs("gpu")] == [state]
+
+
+def test_routes_from_a_startup_signal_apply_to_what_the_worker_sends(new_site: NewSite) -> None:
+    site = new_site("""
+        from celery.signals import celeryd_init
+
+        @celeryd_init.connect
+        def set_routes(conf, **kwargs):
+            conf.task_routes = {"mysite.tasks.routed": {"queue": "late"}}
+    """)
+    site.run("add.apply_async((1, 2), link=routed.si()).id")
+
+    site.manage("runworker", "--batch", "--pool=threads")
+
+    assert site.sql("SELECT queue FROM django_pgqueue_job ORDER BY id") == [("celery",), ("late",)]
