@@ -41,6 +41,7 @@ class SmtpObserver:
             client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * _CHUNK_BYTES)  # type: ignore[union-attr]
 
     def sendmail(self, from_addr: str, to_addrs: str | Sequence[str], *args: Any, **kwargs: Any) -> Any:
+        """Send the message to the recipients who still need it, and record the outcome for each."""
         self.was_used = True
         pending = self._log.filter_pending([to_addrs] if isinstance(to_addrs, str) else to_addrs)
         if not pending:

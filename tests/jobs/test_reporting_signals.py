@@ -18,8 +18,8 @@ from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished
 from django_pgqueue.constants import FailureKind, JobWriteKind, State, Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import send_terminated_job_signals
-from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.log import escape_reported_traceback
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.signals import completion_rejected, job_failed
 from testproject.shop.models import Order
