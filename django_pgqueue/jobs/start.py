@@ -25,6 +25,7 @@ from psycopg.sql import Literal
 from ..db.connections import borrow_connection
 from ..db.driver import RawConnection, execute_raw
 from ..db.session_state import get_session
+from ..serialization import split_result
 from .lease import Lease
 from .outcomes import AttemptOutcome
 from .progress import save_progress
@@ -44,7 +45,8 @@ class CommittedStart(NamedTuple):
 START = """
     WITH previous AS (
         UPDATE django_pgqueue_job
-        SET state = 'done', finished_at = clock_timestamp(), lease_until = NULL, result = {result}::jsonb
+        SET state = 'done', finished_at = clock_timestamp(), lease_until = NULL, result = {result}::jsonb,
+            result_layout = {layout}::text
         WHERE id = (
             SELECT id FROM django_pgqueue_job
             WHERE id = {previous_id}::bigint AND generation = {previous_generation}::bigint AND state = 'running'
@@ -58,7 +60,7 @@ START = """
       AND cancel_requested_at IS NULL
     RETURNING EXISTS (SELECT FROM django_pgqueue_revocation)
 """
-_PREVIOUS_PARAMS = ("previous_id", "previous_generation", "previous_claimed", "is_strict", "result")
+_PREVIOUS_PARAMS = ("previous_id", "previous_generation", "previous_claimed", "is_strict", "result", "layout")
 START_PARAMS = ("id", "generation", "claimed", *_PREVIOUS_PARAMS)
 # Planning the statement takes longer than running it.
 _PREPARE_START = "PREPARE pgqueue_start AS " + START.format_map(
@@ -80,7 +82,7 @@ def commit_start(lease: Lease, previous: AttemptOutcome | None, *, using: str) -
     with borrow_connection(using):
         # The loop must save an urgent outcome itself, because the same transaction unblocks other jobs.
         if previous is not None and previous.finished_at is None and not previous.is_urgent:
-            completion = (*previous.lease.key, previous.lease.is_strict, previous.result)
+            completion = (*previous.lease.key, previous.lease.is_strict, *split_result(previous.result))
             if previous.progress is not None:  # Progress can be saved only while the job is running.
                 save_progress([(previous.lease, previous.progress)], using=using)
         return _execute_start((*lease.key, *completion), using)
