@@ -12,7 +12,8 @@ SETTINGS = "CELERY_IMPORTS = ['mysite.faults']\n"
 def start_worker(
     site: Site, *flags: str, pool: str = "threads", slots: int = 2, **options: Any
 ) -> WorkerProcess:
-    return site.start_worker("--interval=0.1", f"--pool={pool}", f"--concurrency={slots}", *flags, **options)
+    defaults = ("--queue-name=*", "--interval=0.1", f"--pool={pool}", f"--concurrency={slots}")
+    return site.start_worker(*defaults, *flags, **options)
 
 
 def wait_until_idle(site: Site) -> None:
