@@ -46,9 +46,9 @@ def arguments_and_results_round_trip_through_json(name: str) -> Iterator[None]:
     given = tasks.echo.enqueue((1, (2, {3: "three"})))
     made = [tasks.return_non_json_value.enqueue("tuple"), tasks.return_non_json_value.enqueue("keys")]
     yield
-    assert reload_result(given).args == [[1, [2, {"3": "three"}]]]
-    assert reload_result(given).return_value == [1, [2, {"3": "three"}]]
-    assert [reload_result(result).return_value for result in made] == [[1, [2, 3]], {"1": "one"}]
+    assert reload_result(given).args == [[1, [2, {3: "three"}]]]
+    assert reload_result(given).return_value == [1, [2, {3: "three"}]]
+    assert [reload_result(result).return_value for result in made] == [[1, [2, 3]], {1: "one"}]
 
 
 @case

@@ -52,6 +52,7 @@ NAMES = ["plain", "coroutine", "slow"]
 def run_worker(project: Project, pool: str, logging: str) -> tuple[list[str], list[list[str]]]:
     """Return the worker's lines of output, and the stored lines of each job, both without their times."""
     project.append("mysite/tasks.py", TASKS)
+    project.append("mysite/settings.py", "TASKS['default'].setdefault('OPTIONS', {})['STORE_LOGS'] = True\n")
     project.append("mysite/settings.py", f"DEBUG = False\n{logging}")
     project.shell(
         f"""

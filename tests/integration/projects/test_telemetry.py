@@ -52,6 +52,7 @@ def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(site: Project, 
 def test_flush_that_hangs_costs_neither_the_stored_error_nor_another_flush(site: Project) -> None:
     site.append("mysite/tasks.py", TASKS)
     site.append("mysite/tasks.py", "import sentry_sdk\nsentry_sdk.flush = threading.Event().wait\n")
+    site.append("mysite/settings.py", "TASKS['default'].setdefault('OPTIONS', {})['STORE_LOGS'] = True\n")
     insert_jobs(site, "time_out")
 
     assert "Exported" in site.manage("runworker", "--batch", "-c1")
