@@ -142,7 +142,14 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
         measured = {name: count_buffers(work, prepared=prepared) for name, (work, _) in budgets.items()}
         over = {name: count for name, count in measured.items() if count > budgets[name][1]}
         assert not over, measured
-    assert count_buffers(Scheduler(using="default").run_once) <= 8  # none is due
+    plan = explain(Scheduler(using="default").run_once, using="default")
+    scans = [
+        (node["Relation Name"], node["Actual Loops"])
+        for node in plan.nodes()
+        if node["Node Type"] == "Seq Scan"
+    ]
+    assert plan.buffers <= 8  # No schedule is due, so even the small table of workers is not read.
+    assert scans in ([], [("django_pgqueue_worker", 0)]), plan
 
 
 @pytest.mark.slow
