@@ -1,6 +1,7 @@
 """A project's own backend is retried through an outage, but not after it may have sent the message."""
 
 import socket
+import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Callable
@@ -44,8 +45,12 @@ def send(configure: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[[Any], Non
 
 
 def post_with_urllib(url: str) -> None:
-    with urllib.request.urlopen(url, b"Hi", timeout=10) as response:
-        raise ServiceError(response.status)
+    try:
+        with urllib.request.urlopen(url, b"Hi", timeout=10) as response:
+            raise ServiceError(response.status)
+    except urllib.error.HTTPError as error:
+        error.close()  # It holds the response's socket.
+        raise
 
 
 def post_and_check(url: str) -> None:
