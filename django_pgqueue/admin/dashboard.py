@@ -23,18 +23,13 @@ from ..formatting import attach_units, format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
+from ..monitoring.failures import FailureGroup
 from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import Overview, overview
+from ..monitoring.queues import format_job_count
 from ..monitoring.stats import fetch_job_stats_time_series
-from ..monitoring.status import (
-    MAX_LISTED_WORKERS,
-    FailureGroup,
-    WorkerHealth,
-    describe_claimed_jobs,
-    format_job_count,
-    split_running_count,
-)
 from ..monitoring.tasks import summarize_tasks
+from ..monitoring.workers import MAX_LISTED_WORKERS, WorkerHealth, describe_claimed_jobs, split_running_count
 from . import display
 from .base import ReadOnlyAdmin
 from .charts import CHART_PERIODS, build_charts

@@ -22,7 +22,7 @@ from ..jobs.claim import READY_QUEUES
 from ..models import Worker
 from ..models.querysets import IS_ABANDONED, match_indexed_header
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
-from ..monitoring.status import get_configured_queue_names
+from ..monitoring.queues import get_configured_queue_names
 from .page_state import get_page_state
 
 BEFORE_PARAM = "before"

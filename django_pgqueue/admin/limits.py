@@ -20,8 +20,8 @@ from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
+from ..monitoring.limits import fetch_limit_settings, format_limit_rule, limit_status
 from ..monitoring.stalls import fetch_stalled_limits
-from ..monitoring.status import fetch_limit_settings, format_limit_rule, limit_status
 from ..operations.limits import save_limit_overrides
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display

@@ -30,7 +30,7 @@ from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
 from ..monitoring.health import QueueHealth, QueueOverview
 from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
-from ..monitoring.status import QueueStatus, format_job_count
+from ..monitoring.queues import QueueStatus, format_job_count
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
 from . import display
 from .base import ChangeTrackingModelForm

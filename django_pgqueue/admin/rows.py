@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from ..models import Failure, Job, LimitState, Queue, Schedule
     from ..monitoring.counts import CappedCount
     from ..monitoring.health import QueueOverview
+    from ..monitoring.limits import LimitStatus
     from ..monitoring.stalls import StalledConcurrencyLimit
-    from ..monitoring.status import LimitStatus, WorkerWithAge
+    from ..monitoring.workers import WorkerWithAge
     from ..operations.schedules import ScheduleStatus
 
     class Row:

@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..db.routing import get_queue_database
 from ..formatting import format_duration, format_number
 from ..models import Worker
-from ..monitoring.status import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
+from ..monitoring.workers import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
 from ..operations.workers import describe_worker_shutdown_request, drain_worker
 from . import confirmation, display
 from .status_page import StatusPage, StatusPageAdmin, render_details

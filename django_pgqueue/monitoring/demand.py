@@ -13,7 +13,7 @@ from ..jobs.claim import READY_QUEUES
 from ..models.querysets import IS_HELD_SQL
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
 from ..policies.queues import IS_PAUSED
-from .status import MAX_LISTED_QUEUES
+from .queues import MAX_LISTED_QUEUES
 
 # The queue name under which work is counted if any worker can do it.
 ANY_QUEUE = ""

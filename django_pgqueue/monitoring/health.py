@@ -16,10 +16,12 @@ from ..db.routing import format_command
 from ..formatting import format_duration, format_number
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
+from .failures import FailureGroup
 from .postponed import PostponedTask
+from .queues import QueueStatus, format_job_count
 from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
-from .status import FailureGroup, QueueStatus, WorkerHealth, WorkerStatus, format_job_count
+from .workers import WorkerHealth, WorkerStatus
 
 
 class QueueHealth(TextChoices):

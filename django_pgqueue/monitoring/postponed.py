@@ -13,7 +13,7 @@ from ..constants import State
 from ..models import Job, Worker
 from ..models.event import select_postponement
 from ..models.querysets import Negated
-from .status import MAX_SCANNED_ROWS
+from .failures import MAX_SCANNED_ROWS
 
 # The oldest and the newest waiting job of each task and queue that has had an UNKNOWN_TASK event, among the jobs of
 # the newest events and the first scheduled jobs. Workers keep postponing a few jobs of an unknown task for a short

@@ -11,8 +11,9 @@ are ignored. A job that is given twice is changed once. All jobs must be in the 
 """
 
 from ..conf import Thresholds
+from ..monitoring.limits import limit_status
 from ..monitoring.overview import overview
-from ..monitoring.status import limit_status, queue_status
+from ..monitoring.queues import queue_status
 from .base import OperationResult
 from .jobs import cancel, delete, move, reschedule, retry, revoke_lease, run_now
 from .limits import clear_limit, set_limit

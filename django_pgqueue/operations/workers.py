@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from ..constants import MAX_ACTOR
 from ..db.routing import get_queue_database
 from ..models import Worker
-from ..monitoring.status import WorkerHealth, WorkerStatus, fetch_workers
+from ..monitoring.workers import WorkerHealth, WorkerStatus, fetch_workers
 from ..serialization import sanitize_text
 
 

@@ -32,7 +32,7 @@ from ..jobs.reporting import needs_job_finished_signals, send_batch_failure_sign
 from ..log import escape_unprintable, log_extra, logger
 from ..maintenance.unknown_tasks import JOB_ID_PLACEHOLDER, MovedJob, UnknownTaskJobs
 from ..monitoring.stats import StatsCollector
-from ..monitoring.status import get_dead_worker_timeout
+from ..monitoring.workers import get_dead_worker_timeout
 from ..policies.workflows import update_dependents_and_report_cancellations
 from .attempt.failures import add_missing_task_advice
 from .attempt.loader import IMPORT_RETRY_SECONDS, ImportFailure, UnimportableTaskTracker

@@ -9,7 +9,7 @@ from django.test import Client
 from django_pgqueue import JobContext, operations, task
 from django_pgqueue.admin import failures
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring.status import MAX_FAILURE_GROUPS
+from django_pgqueue.monitoring.failures import MAX_FAILURE_GROUPS
 from django_pgqueue.testing import run_jobs
 from tests.admin.factories import create_failure
 from tests.admin.helpers import get_page_html, get_page_text

@@ -157,7 +157,7 @@ def test_queue_whose_jobs_were_not_reached_before_timeout_is_not_idle(
 def test_totals_of_truncated_lists_are_marked(
     superuser_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("overview.MAX_LISTED_QUEUES", "overview.MAX_SCANNED_ROWS", "status.MAX_LISTED_WORKERS"):
+    for name in ("overview.MAX_LISTED_QUEUES", "overview.MAX_SCANNED_ROWS", "workers.MAX_LISTED_WORKERS"):
         monkeypatch.setattr(f"django_pgqueue.monitoring.{name}", 1)
     monkeypatch.setattr("django_pgqueue.admin.dashboard.MAX_LISTED_WORKERS", 1)
     for name in "ab":

@@ -16,8 +16,9 @@ from django_pgqueue.monitoring.health import (
     find_queue_problems,
     find_worker_problems,
 )
+from django_pgqueue.monitoring.queues import QueueStatus
 from django_pgqueue.monitoring.stats import RecentQueueStats
-from django_pgqueue.monitoring.status import QueueStatus, WorkerHealth, WorkerStatus
+from django_pgqueue.monitoring.workers import WorkerHealth, WorkerStatus
 
 pytestmark = pytest.mark.essential
 

@@ -13,11 +13,11 @@ from django_pgqueue import operations
 from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_without_jit
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule
-from django_pgqueue.monitoring import status
+from django_pgqueue.monitoring import workers
 from django_pgqueue.monitoring.health import Severity
 from django_pgqueue.monitoring.overview import fetch_recently_reclaimed_jobs
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
-from django_pgqueue.monitoring.status import WorkerHealth, get_dead_worker_timeout
+from django_pgqueue.monitoring.workers import WorkerHealth, get_dead_worker_timeout
 from tests.monitoring.overview import add_job, add_worker, problem_kinds
 from tests.support.task_stats import get_histogram_bucket_index
 
@@ -66,11 +66,11 @@ def test_worker_is_dead_after_the_longest_lease_but_at_least_the_default(
     settings: Any, monkeypatch: pytest.MonkeyPatch, lease: int, timeout: int
 ) -> None:
     monkeypatch.setattr(
-        status, "get_dead_worker_timeout", get_dead_worker_timeout
+        workers, "get_dead_worker_timeout", get_dead_worker_timeout
     )  # Undo the suite's override.
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"LEASE": lease * SECOND}}}
     for seconds, health in ((timeout, WorkerHealth.ALIVE), (timeout + 1, WorkerHealth.DEAD)):
-        assert status.classify_worker_health(unseen_for=seconds * SECOND, draining=False) == health
+        assert workers.classify_worker_health(unseen_for=seconds * SECOND, draining=False) == health
 
 
 def test_advice_for_dead_worker_depends_on_whether_it_still_holds_jobs() -> None:

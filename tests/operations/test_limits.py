@@ -9,7 +9,7 @@ import pytest
 
 from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.monitoring.status import format_rate
+from django_pgqueue.monitoring.limits import format_rate
 from django_pgqueue.tasks.registry import task_providers
 from django_pgqueue.testing import run_jobs
 from tests.support.logs import get_messages

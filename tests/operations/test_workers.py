@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_pgqueue import operations, task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.monitoring.status import WorkerHealth, build_worker_status
+from django_pgqueue.monitoring.workers import WorkerHealth, build_worker_status
 from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
 from testproject.lab.waiting import until
@@ -53,7 +53,7 @@ def test_worker_health_is_computed_by_database(
         worker.seen_at -= timedelta(hours=1)
         return build_worker_status(worker)
 
-    monkeypatch.setattr("django_pgqueue.monitoring.status.build_worker_status", build_with_shifted_time)
+    monkeypatch.setattr("django_pgqueue.monitoring.workers.build_worker_status", build_with_shifted_time)
     (status,) = operations.worker_status()
     assert timezone.now() - status.seen_at > timedelta(minutes=59) and status.health == WorkerHealth.ALIVE
 

@@ -20,7 +20,7 @@ from ...db.sql import select_ids
 from ...jobs.callbacks import skip_callbacks_on_cancellation
 from ...models import Job
 from ...models.querysets import match_indexed_header
-from ...monitoring.status import WorkerHealth, WorkerStatus
+from ...monitoring.workers import WorkerHealth, WorkerStatus
 from . import internals
 from .conf import PREFIX, REPORT_END_TASK, get_app, get_backend
 from .lifecycle import build_node_name

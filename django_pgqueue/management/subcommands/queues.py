@@ -15,7 +15,7 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...monitoring.health import QueueOverview
 from ...monitoring.overview import fetch_queue_overviews, is_queue_in_use
-from ...monitoring.status import format_job_count
+from ...monitoring.queues import format_job_count
 from ...operations.queues import validate_queue_name
 from ..base import (
     ActionSubparsers,

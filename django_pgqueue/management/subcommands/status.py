@@ -19,15 +19,11 @@ from ... import operations
 from ...constants import STATUS_TIMEOUT
 from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
+from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, ReclaimedJob, Severity
 from ...monitoring.overview import Overview, fetch_recently_reclaimed_jobs
-from ...monitoring.status import (
-    MAX_FAILURE_GROUPS,
-    FailureGroup,
-    WorkerHealth,
-    WorkerStatus,
-    format_job_count,
-)
+from ...monitoring.queues import format_job_count
+from ...monitoring.workers import WorkerHealth, WorkerStatus
 from ..base import (
     BasePgQueueCommand,
     format_count,

@@ -1,0 +1,151 @@
+"""Group recent failures by task and cause, for the overview and the admin."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from ..constants import (
+    CANCELLATION_KINDS,
+    EXTERNAL_ATTEMPT_HEADER,
+    EXTERNAL_ID_HEADER,
+    MAX_ID,
+    RETRIED_AS_NEW_JOB,
+    FailureKind,
+)
+from ..db.connections import atomic_without_jit
+from ..db.sql import fetch_all, fetch_dicts
+from ..formatting import get_first_line
+from ..models.querysets import build_same_header_sql
+from .counts import CappedCount
+
+# The number of recent rows (such as failures) to read, and the number of failure groups to return.
+MAX_SCANNED_ROWS = 2_000
+MAX_FAILURE_GROUPS = 20
+# The most failures that are grouped. A group can be retried as a whole, so this is also the limit of "Select all".
+MAX_GROUPED_FAILURES = 50_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureGroup:
+    """A group of job failures that have the same task and cause (exception class and kind of failure).
+
+    `at`, `job_id` and `message` describe the newest failure. `is_open` means that the problem is unresolved:
+    at least one job from the 20 newest failures still has not succeeded. `is_partial` means that older failures
+    of the period were not read, so `count` and `jobs` are lower bounds.
+    """
+
+    task: str
+    exception_class: str
+    kind: str
+    count: int
+    jobs: int
+    at: datetime
+    job_id: int
+    message: str
+    is_open: bool
+    is_partial: bool = False
+
+    @property
+    def count_label(self) -> str:
+        """The formatted `count`, followed by "+" if it is a lower bound."""
+        return str(CappedCount(self.count, self.is_partial))
+
+    @property
+    def first_line(self) -> str:
+        """The first line of `message`."""
+        return get_first_line(self.message)
+
+    @property
+    def cause(self) -> str:
+        """The exception class, or the kind of failure if there was no exception."""
+        return format_failure_cause(self.exception_class, self.kind)
+
+
+def format_failure_cause(exception_class: str, kind: str) -> str:
+    """Return the exception class, or the translated kind of failure if there was no exception."""
+    return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
+
+
+# Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
+# backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
+# was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
+# EXISTS would let the planner scan the table in the hope of an early match. Cancellations are sorted last instead of
+# being filtered out, so that all_rows is returned even if there is no other group.
+FAILURE_GROUPS = f"""
+    SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at AS at, f.job_id,
+           left(f.message, 200) AS message,
+           EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
+               WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
+                   SELECT bool_or(later.id > j.id AND later.task = j.task AND later.state <> 'done')
+                   FROM django_pgqueue_job AS later
+                   WHERE {build_same_header_sql(EXTERNAL_ID_HEADER, "later.headers", "j.headers")})
+               ELSE j.state <> 'done' END) AS is_open,
+           recent.all_rows = %(most)s AS is_partial, recent.all_rows
+    FROM (
+        SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
+               (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs,
+               sum(count(*)) OVER () AS all_rows
+        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
+              WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
+        WHERE created_at > statement_timestamp() - %(over)s::interval
+        GROUP BY task, exception_class, kind
+        ORDER BY kind = ANY (%(cancellations)s), count(*) DESC, max(id) DESC LIMIT %(groups)s
+    ) AS recent JOIN django_pgqueue_failure AS f ON f.id = recent.newest
+    ORDER BY recent.count DESC, recent.newest DESC
+"""
+
+
+def fetch_failure_groups(
+    period: timedelta,
+    *,
+    using: str,
+    max_failures: int = MAX_SCANNED_ROWS,
+    max_groups: int = MAX_FAILURE_GROUPS,
+    before: int = MAX_ID,
+) -> tuple[list[FailureGroup], int]:
+    """Group the failures of the last `period` by task and cause, leaving out cancellations.
+
+    Return the groups, largest first, and the number of rows, including cancellations. To keep the query fast, only
+    the newest `max_failures` failures with an ID below `before` are read.
+    """
+    params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
+    with atomic_without_jit(using):
+        rows = fetch_dicts(FAILURE_GROUPS, {**params, "cancellations": list(CANCELLATION_KINDS)}, using)
+    total = max((int(row.pop("all_rows")) for row in rows), default=0)
+    return [FailureGroup(**row) for row in rows if row["kind"] not in CANCELLATION_KINDS], total
+
+
+# Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. With the stale
+# statistics after a burst of failures, a join can scan a whole table for each failure. CASE therefore keeps IN from
+# becoming a join, so that the failed jobs in the range are read once. bool_and() checks that no later failure exists.
+FAILED_JOBS = """
+    WITH latest AS (
+        SELECT DISTINCT ON (job_id) *
+        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
+              WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
+        WHERE created_at > statement_timestamp() - %(over)s::interval
+        ORDER BY job_id, id DESC
+    )
+    SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)
+    FROM latest
+    WHERE CASE WHEN job_id IN (
+        SELECT id FROM django_pgqueue_job
+        WHERE state = 'failed' AND id BETWEEN (SELECT min(job_id) FROM latest) AND (SELECT max(job_id) FROM latest)
+    ) THEN (SELECT bool_and(f.id <= latest.id) FROM django_pgqueue_failure AS f WHERE f.job_id = latest.job_id) END
+    GROUP BY task, exception_class, kind
+"""
+
+
+def fetch_failed_job_ids(
+    period: timedelta, *, using: str, max_failures: int, before: int = MAX_ID
+) -> dict[tuple[str, str, str], list[int]]:
+    """Return the IDs of jobs that recently failed and are still in the failed state, grouped by cause.
+
+    Each key is the task, exception class and kind of the jobs' last failure, matching the groups from
+    `fetch_failure_groups()`.
+    """
+    params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
+    rows = fetch_all(FAILED_JOBS, params, using)
+    return {(task, exception, kind): ids for task, exception, kind, ids in rows}

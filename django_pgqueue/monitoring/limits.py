@@ -1,0 +1,124 @@
+"""Query and describe concurrency and rate limits, for `operations` and the admin."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+from django.utils.translation import gettext as _
+
+from ..db.routing import get_queue_database
+from ..db.sql import fetch_all
+from ..formatting import format_number
+from ..policies.limits import EFFECTIVE_LIMITS
+from .counts import count_jobs_by_limit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LimitStatus:
+    """The settings and job counts of a concurrency or rate limit, with any operator overrides applied.
+
+    `key` identifies the limit, which all jobs with that key share. `concurrency` is the maximum number of
+    those jobs that can be ready or running concurrently. `rate` is the number of job starts allowed per second,
+    and `burst` is how many jobs the rate limit lets start together after an idle period. A setting of `None`
+    means unlimited.
+
+    `active` counts the ready and running jobs, and `blocked` counts the jobs that are waiting for this limit.
+    `next_token_in` is the time until the rate limit allows another start, or `None` if a start is allowed now or
+    there is no rate limit.
+    """
+
+    key: str
+    concurrency: int | None
+    rate: float | None
+    burst: float | None
+    active: int = 0
+    blocked: int = 0
+    next_token_in: timedelta | None
+
+    @property
+    def is_known(self) -> bool:
+        """Whether a concurrency or rate limit has been stored for this key."""
+        return self.concurrency is not None or self.rate is not None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the active jobs have reached the concurrency limit."""
+        return self.concurrency is not None and self.active >= self.concurrency
+
+    @property
+    def rule(self) -> str:
+        """A translated summary of the limit, such as "concurrency 2, 100/m, burst 5"."""
+        return format_limit_rule(self.concurrency, self.rate, self.burst)
+
+
+def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
+    """Format a limit's concurrency, rate and burst for display. Return an empty string if it is unlimited."""
+    parts = (
+        [] if concurrency is None else [_("concurrency %(count)s") % {"count": format_number(concurrency)}]
+    )
+    if rate is not None:
+        parts.append(format_rate(rate))
+        if burst is not None and burst != 1:
+            parts.append(
+                _("burst %(count)s") % {"count": format_number(int(burst) if burst % 1 == 0 else burst)}
+            )
+    return ", ".join(parts)
+
+
+_RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def format_rate(rate: float) -> str:
+    """Format a rate limit, given in job starts per second, as text such as "100/m".
+
+    Prefer the shortest time unit (second, minute, hour or day) for which the count is an integer.
+    """
+    for unit, seconds in _RATE_UNITS.items():
+        count = rate * seconds
+        if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:
+            return f"{round(count)}/{unit}"
+    unit = next((unit for unit, seconds in _RATE_UNITS.items() if rate * seconds >= 1), "d")
+    return f"{rate * _RATE_UNITS[unit]:.3g}/{unit}"
+
+
+# Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL
+# for a key that no worker has processed yet. Raw SQL shares the rule with the unblocking query. Takes no row locks.
+LIMIT_SETTINGS = f"""
+    WITH {EFFECTIVE_LIMITS}
+    SELECT k.key, rule.concurrency, rule.rate, rule.burst,
+           CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END
+    FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
+    ORDER BY k.n
+"""
+
+
+def fetch_limit_settings(keys: Sequence[str], *, using: str) -> list[LimitStatus]:
+    """Return the status of each limit without counting its jobs, so `active` and `blocked` are 0."""
+    rows = fetch_all(LIMIT_SETTINGS, {"keys": list(keys)}, using)
+    return [
+        LimitStatus(key=key, concurrency=concurrency, rate=rate, burst=burst, next_token_in=next_token_in)
+        for key, concurrency, rate, burst, next_token_in in rows
+    ]
+
+
+def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:
+    """Return the effective settings and job counts of limits.
+
+    The cost grows with the number of jobs that the limits block.
+
+    Args:
+        keys: The limit keys.
+        using: The database alias. Defaults to the queue's database.
+
+    Returns:
+        A list with one `LimitStatus` per key, in the order of `keys`. `is_known` is false for a key that has
+        no stored limit.
+    """
+    using = get_queue_database(using)
+    jobs = count_jobs_by_limit(keys, using=using)
+    return [
+        replace(limit, active=jobs[limit.key]["active"], blocked=jobs[limit.key]["blocked"])
+        for limit in fetch_limit_settings(keys, using=using)
+    ]
