@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from asgiref.sync import iscoroutinefunction
 from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE, task_enqueued
@@ -121,12 +122,19 @@ def mute_builtin_receivers() -> Iterator[None]:
 
 
 def has_receivers(signal: Signal) -> bool:
-    """Return whether a `django.tasks` signal has a receiver other than Django's own.
+    """Return whether a `django.tasks` signal has a receiver other than Django's own."""
+    return any(
+        getattr(each, "__module__", None) != _BUILTIN_RECEIVERS_MODULE for each in _get_receivers(signal)
+    )
 
-    This is the only code that depends on the undocumented layout of `Signal.receivers`.
-    """
-    for entry in signal.receivers:
-        receiver = entry[1]() if isinstance(entry[1], weakref.ReferenceType) else entry[1]
-        if getattr(receiver, "__module__", None) != _BUILTIN_RECEIVERS_MODULE:
-            return True
-    return False
+
+def has_async_receivers(signal: Signal) -> bool:
+    """Return whether any of a signal's receivers runs on an event loop."""
+    return any(map(iscoroutinefunction, _get_receivers(signal)))
+
+
+def _get_receivers(signal: Signal) -> list[Any]:
+    """This is the only code that depends on the undocumented layout of `Signal.receivers`."""
+    return [
+        entry[1]() if isinstance(entry[1], weakref.ReferenceType) else entry[1] for entry in signal.receivers
+    ]

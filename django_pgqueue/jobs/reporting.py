@@ -28,16 +28,24 @@ from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger, rer
 from ..models import Job
 from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result
-from ..signals import has_receivers, job_failed, mute_builtin_receivers, send_signal, should_send_signal
+from ..signals import (
+    has_async_receivers,
+    has_receivers,
+    job_failed,
+    mute_builtin_receivers,
+    send_signal,
+    should_send_signal,
+)
 from ..tasks.backends import get_signal_sender
 from ..tasks.registry import find_imported_task
 from ..tracebacks import FormattedException, get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
-from .results import JobError, task_result_from_job, task_result_from_lease
+from .results import JobError, add_earlier_errors, task_result_from_job, task_result_from_lease
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend
+    from .running.store import JobStore
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
@@ -58,10 +66,11 @@ def send_task_enqueued_for_jobs(backend: BaseTaskBackend, job_ids: Iterable[int]
     send_task_enqueued(type(backend), iter_results())
 
 
-def send_task_started(lease: Lease, task: Task) -> None:
+def send_task_started(lease: Lease, task: Task, store: JobStore) -> None:
     """Send Django's `task_started` signal for a job that is about to run, unless nothing would receive or log it."""
     if should_send_signal(task_started, logging.INFO):
         result = task_result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
+        result = add_earlier_errors(result, lease, store, is_lazy=not has_async_receivers(task_started))
         send_signal(task_started, get_signal_sender(lease.backend), task_result=result)
 
 
@@ -79,13 +88,14 @@ def _needs_task_finished_signal(state: str | None) -> bool:
     return state == State.CANCELLED and has_receivers(task_finished)
 
 
-def send_job_finished_signals(write_result: OutcomeSaveResult) -> None:
+def send_job_finished_signals(write_result: OutcomeSaveResult, store: JobStore) -> None:
     """Send the `task_finished` and `job_failed` signals, as applicable, after a job's attempt has ended."""
     if write_result.outcome.is_retried_as_new_job:
         return
     lease = write_result.outcome.lease
     try:
         result, sender = _build_task_result(write_result), get_signal_sender(lease.backend)
+        result = add_earlier_errors(result, lease, store, is_lazy=not has_async_receivers(task_finished))
         error = _get_exception_for_receivers(write_result.outcome)
         try:
             if error is not None:

@@ -10,6 +10,7 @@ from django.db import close_old_connections
 
 from ..constants import State
 from ..db.connections import configure_thread_connections
+from ..db.routing import get_queue_database
 from ..jobs.outcomes import OutcomeSaveResult
 from ..jobs.reporting import (
     is_success_logging_enabled,
@@ -18,6 +19,7 @@ from ..jobs.reporting import (
     send_job_finished_signals,
     should_log_outcome,
 )
+from ..jobs.running.store import JobStore
 from .service import ServiceThread
 
 
@@ -67,7 +69,8 @@ class JobOutcomeReporter:
     def send_finished_signals(self, result: OutcomeSaveResult) -> None:
         """Queue `task_finished` and `job_failed` for an outcome, if it was saved and they have receivers."""
         if result.is_saved and needs_job_finished_signals(result.state):
-            self._queue.put(partial(send_job_finished_signals, result))
+            # Only the reporter's own thread is sure to have the worker's database selected.
+            self._queue.put(lambda: send_job_finished_signals(result, JobStore(get_queue_database())))
 
     def send(self, signal: Callable[[], None]) -> None:
         """Queue a function that sends a Django signal, to be called on the reporter's background thread."""
