@@ -22,15 +22,19 @@ import psycopg
 from django.db import Error, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic, TransactionManagementError, get_connection
+from psycopg.pq import TransactionStatus
+from psycopg.rows import scalar_row
 
 from ...db.connections import force_close_connection, get_atomic_blocks
 from ...db.driver import execute_with_timeout
 from ...db.errors import is_query_cancelled
+from ...exceptions import DoNotRetry
 from ...log import CURRENT_JOB
 
 # An unresponsive server must not use up the time that an interrupted task has for its cleanup.
 ROLLBACK_TIMEOUT_SECONDS = 1.0
 
+_HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
 _OPEN_BLOCKS = "pgqueue_open_blocks"  # An attribute of a connection.
 _IS_LISTED = "pgqueue_is_listed"  # An attribute of a block that has ever been in a list.
 _install_lock = threading.Lock()
@@ -68,6 +72,21 @@ def has_open_block(connection: BaseDatabaseWrapper) -> bool:
 def has_any_open_block() -> bool:
     """Return whether any of this thread's connections has an open block."""
     return any(map(has_open_block, connections.all(initialized_only=True)))
+
+
+def raise_if_writes_are_uncommitted() -> None:
+    """Raise DoNotRetry if this thread has written in a transaction that is still open. The slot would roll it back."""
+    for connection in connections.all(initialized_only=True):
+        raw = connection.connection
+        is_open = (
+            isinstance(raw, psycopg.Connection) and raw.pgconn.transaction_status == TransactionStatus.INTRANS
+        )
+        # PostgreSQL gives a transaction its ID at the first write.
+        if is_open and raw.cursor(row_factory=scalar_row).execute(_HAS_WRITTEN).fetchone():
+            raise DoNotRetry(
+                f"The task returned with an open transaction on {connection.alias!r}, so its writes there were rolled"
+                " back. Commit them, or finish or close the generator that contains the atomic() block."
+            )
 
 
 def _enter_block(enter: Callable[[Atomic], Any], block: Atomic) -> Any:

@@ -114,8 +114,9 @@ def test_query_that_a_job_abandons_under_asyncio_run_is_cancelled(harness: Proce
 @pytest.mark.usefixtures("audit_table")
 def test_slot_is_replaced_only_if_a_block_outlives_its_job(harness: ProcessHarness, pool: str) -> None:
     harness.worker(*FLAGS, "--pool", pool)
-    names = ("keep_generator_in_block", "free_generators_in_block", "free_generators_in_block")
-    first, second, third = (run(harness, f"{cleanup_tasks.__name__}.{name}") for name in names)
+    harness.wait_state(harness.enqueue(f"{cleanup_tasks.__name__}.keep_generator_in_block"), "failed")
+    first = harness.notes("kept")[0]["slot"]
+    second, third = (run(harness, f"{cleanup_tasks.__name__}.free_generators_in_block") for _ in range(2))
     assert first != second == third
     rows = harness.sql("SELECT generation FROM process_audit ORDER BY job_id, generation")
     assert [row["generation"] for row in rows] == [2, 3, 2, 3]

@@ -80,6 +80,30 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["threads", "processes"])
+def test_job_that_returns_with_uncommitted_writes_fails_without_retry(
+    harness: ProcessHarness, pool: str
+) -> None:
+    harness.sql("DROP TABLE IF EXISTS plain_rows")
+    harness.sql("CREATE TABLE plain_rows (n int)")
+    jobs = [
+        harness.enqueue(task, how, max_attempts=3)
+        for task in ("insert_row_without_commit", "ainsert_row_without_commit")
+        for how in ("generator", "atomic", "autocommit", "begin")
+    ]
+    last = harness.enqueue("insert_row", priority=-1)
+    worker = harness.worker("--pool", pool, "--concurrency", "1", "--lease", "30")
+
+    harness.wait_state(last, "done")
+    for job in jobs:
+        harness.wait_state(job, "failed")
+        harness.assert_job(job, attempts=1)
+    assert harness.count("django_pgqueue_failure", "message LIKE '%%open transaction%%'") == len(jobs)
+    assert harness.count("plain_rows") == 1
+    stop_gracefully(worker)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "processes"])
 def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness, pool: str) -> None:
     jobs = {
         ("leave_with", how): harness.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS
