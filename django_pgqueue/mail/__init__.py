@@ -16,8 +16,14 @@ from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import transaction
 
-from .. import conf
 from ..compat import task_backends
+from ..conf import get_backend_queues
+from ..conf.email import (
+    get_delivery_backend_class,
+    get_email_queue,
+    get_email_task_backend,
+    is_addressed_to_admins,
+)
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
 from ..exceptions import InvalidPayload
 from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption, suppress_errors
@@ -36,9 +42,9 @@ MAX_MESSAGES = 100_000
 _Call = tuple["PgTask[..., None]", dict[str, Any]]  # An email task and its stored message.
 
 _email_task = task(
-    backend=conf.get_email_task_backend(),
+    backend=get_email_task_backend(),
     # A task must be declared with a valid queue. The email backend chooses the queue of each job.
-    queue_name=min(conf.get_backend_queues(conf.get_email_task_backend()), default="default"),
+    queue_name=min(get_backend_queues(get_email_task_backend()), default="default"),
     sensitive_arguments=["message"],
     max_attempts=60,  # About a day, with this backoff.
     backoff=Backoff(base=timedelta(seconds=5), cap=timedelta(minutes=30)),
@@ -123,7 +129,7 @@ class EmailBackend(BaseEmailBackend):
         if is_called_by_log_handler():
             return sum(map(self._send_report, email_messages))
         calls = self._encode(email_messages)
-        queue_name = conf.get_email_queue(self.queue_name)
+        queue_name = get_email_queue(self.queue_name)
         try:
             if calls:
                 self._enqueue(calls, queue_name)
@@ -162,8 +168,8 @@ class EmailBackend(BaseEmailBackend):
 
     def _enqueue_report(self, calls: list[_Call]) -> bool:
         with suppress_errors(Exception):
-            enqueue = partial(self._enqueue, calls, conf.get_email_queue(self.queue_name))
-            backend = task_backends[conf.get_email_task_backend()]
+            enqueue = partial(self._enqueue, calls, get_email_queue(self.queue_name))
+            backend = task_backends[get_email_task_backend()]
             if is_queue_backend(backend) and backend.has_workers:
                 return commit_independently(enqueue, backend.database)
             enqueue()
@@ -171,7 +177,7 @@ class EmailBackend(BaseEmailBackend):
         return False
 
     def _encode(self, email_messages: Iterable[EmailMessage]) -> list[_Call]:
-        backend_class = conf.get_delivery_backend_class(self.using)
+        backend_class = get_delivery_backend_class(self.using)
         calls: list[_Call] = []
         attachments: list[Any] = []
         for message in limit_count(email_messages, MAX_MESSAGES, "emails"):
@@ -183,7 +189,7 @@ class EmailBackend(BaseEmailBackend):
         return calls
 
     def _enqueue(self, calls: list[_Call], queue_name: str) -> None:
-        alias = conf.get_email_task_backend()
+        alias = get_email_task_backend()
         backend = task_backends[alias]
         block: AbstractContextManager[None] = nullcontext()
         if is_queue_backend(backend) and backend.has_workers and (self.fail_silently or len(calls) > 1):
@@ -205,7 +211,7 @@ def _choose_task(message: EmailMessage) -> PgTask[..., None] | None:
     job = CURRENT_JOB.get()
     # A handler behind a QueueHandler runs on another thread, where only the subject identifies the task.
     # Other messages can have any subject, including text from a user.
-    subject = message.subject if conf.is_addressed_to_admins(message.recipients()) else ""
+    subject = message.subject if is_addressed_to_admins(message.recipients()) else ""
     origin = f"{REPORTED_TASK.get()} {job and job.lease.task} {subject}"
     if EMAIL_REPORT_TASK in origin:
         return None

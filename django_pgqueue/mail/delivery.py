@@ -13,7 +13,7 @@ import django
 from django.core import mail
 from django.core.mail.backends import smtp
 
-from ..conf import get_default_delivery_mailer, get_delivery_backend_class
+from ..conf.email import get_default_delivery_mailer, get_delivery_backend_class
 from ..exceptions import DoNotRetry, LeaseLost
 from ..log import CURRENT_JOB, log_extra, logger, suppress_errors
 from ..serialization import get_class_path

@@ -28,7 +28,7 @@ from django.core.mail.backends import console, locmem, smtp
 from django.utils import timezone
 from django.utils.functional import Promise
 
-from ..conf import get_max_email_bytes
+from ..conf.email import get_max_email_bytes
 from ..exceptions import InvalidPayload
 from ..normalization import SURROGATE
 from ..serialization import (
