@@ -10,7 +10,8 @@ import pytest
 
 from django_pgqueue.jobs import claim, finish, outcomes, renew
 from django_pgqueue.jobs.claim import ClaimFilter
-from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
+from django_pgqueue.jobs.enqueue import enqueue
+from django_pgqueue.jobs.enqueue_request import EnqueueRequest
 from tests.integration.plans.explain import Plan, explain
 
 PAYLOAD_BYTES = 600  # Larger than the rest of the WAL record.

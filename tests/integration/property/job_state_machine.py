@@ -18,7 +18,8 @@ from django_pgqueue.jobs import finish as jobs_finish
 from django_pgqueue.jobs import outcomes
 from django_pgqueue.jobs import reclaim as jobs_reclaim
 from django_pgqueue.jobs.claim import ClaimSize
-from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
+from django_pgqueue.jobs.enqueue import enqueue
+from django_pgqueue.jobs.enqueue_request import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease, LeaseKey, build_lease_exclusion_params
 from django_pgqueue.maintenance import expire
 from django_pgqueue.maintenance.promote import promote_due_jobs

@@ -10,7 +10,8 @@ from django_pgqueue import operations
 from django_pgqueue.constants import UNFINISHED_STATES, Verdict
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
-from django_pgqueue.jobs.enqueue import EnqueueRequest, enqueue
+from django_pgqueue.jobs.enqueue import enqueue
+from django_pgqueue.jobs.enqueue_request import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations import transitions
