@@ -22,7 +22,6 @@ copyright = "the authors of django_pgqueue"
 language = "en"
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
-exclude_patterns = ["evidence"]
 
 myst_heading_anchors = 4
 smartquotes = False  # Keeps the two hyphens of command options in help texts and docstrings.
