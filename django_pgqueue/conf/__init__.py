@@ -91,8 +91,8 @@ class Options:
     #: `once()` values may always take 1 MiB. See [Size limits](size-limits.md).
     max_argument_bytes: int = constants.MAX_ARGUMENT_BYTES.default
     #: The delay before a retry: a `Backoff`, or a function of (attempt, exception) that returns a `timedelta`, or
-    #: `None` to stop retrying. Functions are not called after a timeout or a crash. The default waits about
-    #: 5 seconds, 40 seconds, 5 minutes and 43 minutes.
+    #: `None` to stop retrying. Functions are not called after a timeout or a crash. See the
+    #: [default delays](../topics/retries.md#exponential-backoff).
     backoff: RetryPolicy = DEFAULT_BACKOFF
     #: With `"token"`, a late completion is accepted if its claim is still current. `"strict"` also requires
     #: an unexpired lease.
