@@ -299,3 +299,9 @@ def test_batch_worker_saves_a_changed_schedule(caplog: pytest.LogCaptureFixture)
     run_worker("--pool=threads")
     assert get_enabled() == FOUR
     assert "differs between the code and the database" not in caplog.text
+
+
+def test_corrected_schedule_starts_without_another_pass_of_the_scheduler() -> None:
+    migrate(THREE)
+    start("batch", FOUR)
+    assert Schedule.objects.get().next_run_at > now()
