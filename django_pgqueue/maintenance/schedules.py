@@ -30,7 +30,7 @@ from ..log import log_extra, logger
 from ..models import Schedule, Worker
 from ..policies import schedule_sync as sync
 from ..policies.schedule_sync import DeclaredSchedules, SchedulePair
-from ..policies.schedules import MAX_DUE_SCHEDULES, Scheduler
+from ..policies.schedules import Scheduler
 from ..tasks.schedules import get_declared_schedules
 
 CHECK_SECONDS = 30.0  # While a correction is waiting, every run checks.
@@ -74,9 +74,7 @@ class ScheduleCorrector:
                 extra=log_extra("schedules_corrected"),
             )
             # Set their first run times now, because a worker with --batch may have made its only pass already.
-            scheduler = Scheduler(using=self.using)
-            while scheduler.run_once() >= MAX_DUE_SCHEDULES:
-                pass
+            sum(iter(Scheduler(using=self.using).run_once, 0))
         return len(corrected)
 
     def _report_and_correct(self) -> tuple[list[str], bool]:

@@ -174,7 +174,9 @@ def update_schedule(
 
 def get_declared_version(declaration: ScheduleDeclaration | None) -> str:
     """Return the version of a schedule in this process's code."""
-    return "" if declaration is None else _hash_declaration(declaration.name, declaration.field_values)
+    if declaration is None:
+        return ""
+    return _hash_declaration(declaration.name, {**declaration.field_values, "layout": declaration.layout})
 
 
 def get_stored_version(row: Schedule | None) -> str:
@@ -206,7 +208,7 @@ def _build_last_sync(row: Schedule, declaration: ScheduleDeclaration | None, now
 
 def _hash_declaration(name: str, values: Mapping[str, Any]) -> str:
     # PostgreSQL reorders the keys of stored JSON, and returns 1e20 as an integer.
-    text = json.dumps([name, *map(values.get, VERSIONED_FIELDS)])
+    text = json.dumps([name, *map(values.get, VERSIONED_FIELDS), *filter(None, [values.get("layout")])])
     normalized = json.loads(text, parse_int=Decimal, parse_float=Decimal)
     text = json.dumps(normalized, sort_keys=True, default=lambda number: [*number.as_integer_ratio()])
     return sha256(text.encode()).hexdigest()[:16]
