@@ -413,3 +413,12 @@ def test_lease_checked_transaction_raises_if_job_disabled_autocommit(
     assert "autocommit is off on 'default'" in failure["message"]
     assert harness.notes("in the block") == []
     harness.wait_state(harness.enqueue("complete_in_block"), "done")
+
+
+@pytest.mark.slow
+def test_repeated_async_job_without_queries_holds_no_pooled_connection(harness: ProcessHarness) -> None:
+    harness.enqueue_many("snooze_then_wait", 3, args=["finish"])
+    harness.worker("--pool", "threads", "--concurrency", "3", settings=POOLED)
+    harness.wait(lambda: len(harness.notes("waiting")) == 3, "all three jobs run together")
+    harness.open("finish")
+    harness.wait_all_done(3)
