@@ -81,11 +81,12 @@ def raise_if_writes_are_uncommitted() -> None:
         is_open = (
             isinstance(raw, psycopg.Connection) and raw.pgconn.transaction_status == TransactionStatus.INTRANS
         )
-        # PostgreSQL gives a transaction its ID at the first write.
+        # PostgreSQL gives a transaction its ID at the first write or row lock.
         if is_open and raw.cursor(row_factory=scalar_row).execute(_HAS_WRITTEN).fetchone():
             raise DoNotRetry(
-                f"The task returned with an open transaction on {connection.alias!r}, so its writes there were rolled"
-                " back. Commit them, or finish or close the generator that contains the atomic() block."
+                f"The task returned with an open transaction on {connection.alias!r}, which had writes or row"
+                " locks and was rolled back. Commit it, or finish or close the generator that contains the"
+                " atomic() block."
             )
 
 
