@@ -80,7 +80,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
                            (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT 10000)
         UNION ALL
-        -- Workflow jobs whose last prerequisites have finished.
+        -- Workflow jobs whose last prerequisites have finished. This is a lower bound, from the first waiting jobs.
         SELECT dependent.queue FROM (
             SELECT id, queue FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
             ORDER BY id LIMIT 500) AS dependent

@@ -62,7 +62,7 @@ DEMAND = f"""
                            (capacity.rate IS NOT NULL AND capacity.reserved_tokens > capacity.ready)::int)) AS allowed
          LIMIT {MAX_COUNTED_JOBS})
         UNION ALL
-        -- Workflow jobs whose last prerequisites have finished.
+        -- Workflow jobs whose last prerequisites have finished. This is a lower bound, from the first waiting jobs.
         SELECT dependent.queue FROM (
             SELECT id, queue FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
             ORDER BY id LIMIT {MAX_CHECKED_DEPENDENTS}) AS dependent

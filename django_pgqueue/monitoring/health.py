@@ -14,12 +14,13 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 from ..conf import Thresholds
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
+from .ages import JobWithAge
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
 from .postponed import PostponedTask
 from .queues import QueueStatus, format_job_count
-from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
+from .stalls import ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
 from .workers import WorkerHealth, WorkerStatus
 
@@ -55,7 +56,7 @@ def classify_queue_health(
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, due_age, workers)
+        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
         return QueueHealth.STUCK, _describe_expired_leases(queue)
     if (
@@ -66,10 +67,10 @@ def classify_queue_health(
     ):
         return QueueHealth.STUCK, _(
             "the oldest job has been due for %(time)s, and no job was claimed recently"
-        ) % {"time": format_duration(due_age)}
+        ) % {"time": queue.oldest_due_age_label}
     if due and due_age > thresholds.behind_after:
         return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {
-            "time": format_duration(due_age)
+            "time": queue.oldest_due_age_label
         }
     if queue.has_count_timed_out:  # The counts are lower bounds, so 0 does not show that the queue is idle.
         return QueueHealth.BUSY if due or queue.running else QueueHealth.UNKNOWN, _("counting timed out")
@@ -121,9 +122,7 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
     return ", ".join(parts)
 
 
-def _describe_queue_without_worker(
-    queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]
-) -> str:
+def _describe_queue_without_worker(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
     else:
@@ -139,7 +138,7 @@ def _describe_queue_without_worker(
     return text % {
         "reason": reason,
         "count": format_job_count([queue], "ready", "overdue"),
-        "time": format_duration(due_age),
+        "time": queue.oldest_due_age_label or format_duration(ZERO_DURATION),
     }
 
 
@@ -383,8 +382,9 @@ def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timed
     for queue in queues:
         if queue.health != QueueHealth.UNSERVED:
             continue
-        # Only some blocked jobs are examined. Another queue's backlog must not hide this queue.
-        blocked_for = queue.oldest_blocked.age if queue.oldest_blocked else timedelta.max
+        # If only some blocked jobs were read, another queue's backlog must not hide this queue.
+        oldest = queue.oldest_blocked
+        blocked_for = oldest.age if oldest and not oldest.is_partial else timedelta.max
         idle_for = _time_since_last_claim(queue.status, queue.hour)
         if _get_longest_job_delay(queue) > threshold:
             late.add(queue.name)

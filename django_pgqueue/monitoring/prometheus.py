@@ -112,6 +112,11 @@ class QueueMetrics(Collector):
         yield from _build_queue_status_gauges(overview.queues)
         yield _build_critical_queue_gauge(overview)
         yield from _build_job_age_gauges(overview.queues)
+        yield GaugeMetricFamily(
+            "pgqueue_age_timed_out",
+            "Whether reading the waiting jobs timed out, so that their ages are lower bounds.",
+            value=int(overview.is_age_partial),
+        )
         yield from _build_schedule_gauges(overview)
         demand = GaugeMetricFamily("pgqueue_demand", "Jobs that have or need a worker.", labels=("queue",))
         for name in sorted({ANY_QUEUE, *self._demand, *(queue.name for queue in overview.queues)}):

@@ -10,10 +10,10 @@ from .. import conf
 from ..constants import (
     ALL_QUEUES,
 )
-from ..db.connections import atomic_without_jit
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..policies.queues import IS_PAUSED
+from .ages import fetch_ready_ages, format_age
 from .counts import QUEUE_COUNTS, CappedCount, count_jobs_by_queue
 
 MAX_LISTED_QUEUES = 500
@@ -42,7 +42,7 @@ class QueueStatus:
     how long ago the first of those leases expired, or `None` if there are none. `overdue` counts scheduled jobs
     that are already due.
     `oldest_due_age` is how long the oldest ready or overdue job has been waiting, or `None` if there is no
-    such job.
+    such job. If the jobs could not all be read in a second, `is_age_partial` is true, and the age is a lower bound.
     """
 
     name: str
@@ -63,6 +63,13 @@ class QueueStatus:
     at: datetime
     failed: int = 0
     has_count_timed_out: bool = False
+    is_age_partial: bool = False
+
+    @property
+    def oldest_due_age_label(self) -> str:
+        """The formatted `oldest_due_age`, preceded by "at least" if it is a lower bound. Empty if there is none."""
+        age = self.oldest_due_age
+        return "" if age is None else format_age(age, is_partial=self.is_age_partial)
 
     @property
     def is_paused(self) -> bool:
@@ -76,9 +83,8 @@ class QueueStatus:
         return self.name == ALL_QUEUES or bool(has_jobs) or self.name in get_configured_queue_names()
 
 
-# Select the settings of the named queues and, with %(all)s, of all queues that are paused or limited. The index
-# pgqueue_job_ready is ordered by priority, so the oldest ready job is found among the first jobs of each priority.
-# Raw SQL is needed for that loose index scan. Takes no row locks.
+# Select the settings of the named queues and, with %(all)s, of all queues that are paused or limited.
+# Takes no row locks.
 QUEUE_STATUS = f"""
     WITH wanted AS (
         SELECT unnest(%(names)s::text[]) AS name
@@ -87,22 +93,7 @@ QUEUE_STATUS = f"""
     )
     SELECT wanted.name, COALESCE({IS_PAUSED}, false), q.paused_at, q.resume_at, COALESCE(q.paused_by, ''),
            q.concurrency, EXISTS (SELECT FROM django_pgqueue_queue AS q WHERE q.name = '*' AND {IS_PAUSED}),
-           statement_timestamp(), (
-               WITH RECURSIVE priorities AS (
-                   (SELECT (-priority) AS negated FROM django_pgqueue_job
-                    WHERE state = 'ready' AND queue = wanted.name ORDER BY (-priority) LIMIT 1)
-                   UNION ALL
-                   SELECT (SELECT (-j.priority) FROM django_pgqueue_job AS j
-                           WHERE j.state = 'ready' AND j.queue = wanted.name AND (-j.priority) > priorities.negated
-                           ORDER BY (-j.priority) LIMIT 1)
-                   FROM priorities WHERE priorities.negated IS NOT NULL
-               )
-               SELECT max(statement_timestamp() - GREATEST(first.enqueued_at, first.run_after))
-               FROM priorities CROSS JOIN LATERAL (
-                   SELECT j.enqueued_at, j.run_after FROM django_pgqueue_job AS j
-                   WHERE j.state = 'ready' AND j.queue = wanted.name AND (-j.priority) = priorities.negated
-                   ORDER BY j.id LIMIT 50) AS first
-           )
+           statement_timestamp()
     FROM wanted LEFT JOIN django_pgqueue_queue AS q ON q.name = wanted.name
     ORDER BY wanted.name
 """
@@ -143,13 +134,15 @@ def fetch_queue_statuses(
     """
     jobs, has_timed_out = count_jobs_by_queue(names, max_queues=limit, using=using)
     wanted = [*get_configured_queue_names(), *extra_names, *jobs.counts] if names is None else list(names)
-    with atomic_without_jit(using):
-        rows = fetch_all(QUEUE_STATUS, {"names": wanted, "all": names is None, "queues": limit}, using)
+    rows = fetch_all(QUEUE_STATUS, {"names": wanted, "all": names is None, "queues": limit}, using)
+    ready_ages, is_age_partial = fetch_ready_ages(
+        [name for name, *_values in rows], sample_only=has_timed_out, using=using
+    )
     columns = ("has_pause", "paused_at", "resume_at", "paused_by", "concurrency", "are_all_paused", "at")
     statuses = []
-    for name, *values, ready_age in rows:
+    for name, *values in rows:
         numbers = {field: jobs.counts[name][field] for field, _condition, _order in QUEUE_COUNTS}
-        ages = [age for age in (ready_age, jobs.delays.get((name, "overdue"))) if age is not None]
+        ages = [age for age in (ready_ages.get(name), jobs.delays.get((name, "overdue"))) if age is not None]
         statuses.append(
             QueueStatus(
                 name=name,
@@ -157,6 +150,7 @@ def fetch_queue_statuses(
                 expired_for=jobs.delays.get((name, "expired")),
                 oldest_due_age=max(ages, default=None),
                 has_count_timed_out=has_timed_out,
+                is_age_partial=is_age_partial,
             )
         )
     return statuses

@@ -22,7 +22,6 @@ from ..models import Worker
 from .queues import QueueStatus, format_job_count
 
 MAX_LISTED_WORKERS = 500
-MAX_SCANNED_RUNNING_JOBS = 2_000
 # A worker's memory is high from this percentage of its --max-memory.
 HIGH_MEMORY_PERCENT = 80
 
@@ -225,19 +224,18 @@ def build_worker_status(worker: WorkerWithAge) -> WorkerStatus:
     return WorkerStatus(**values, health=health)
 
 
-# Check whether any of the workers still owns a job. Only the running jobs with the lowest IDs are read.
+# Check whether any of the workers still owns a job. Reads pgqueue_job_running. With EXISTS, the planner could scan the
+# table in the hope of an early match.
 WORKERS_OWN_JOBS = """
-    SELECT EXISTS (
-        SELECT FROM (SELECT worker_ids FROM django_pgqueue_job WHERE state = 'running' ORDER BY id LIMIT %(most)s) AS j
-        WHERE j.worker_ids[cardinality(j.worker_ids)] = ANY (%(workers)s)
-    )
+    SELECT count(*) > 0 FROM django_pgqueue_job
+    WHERE state = 'running' AND worker_ids[cardinality(worker_ids)] = ANY (%(workers)s)
 """
 
 
 def is_any_job_owned_by_dead_worker(workers: Iterable[WorkerStatus], *, using: str) -> bool:
-    """Return whether a dead worker still owns a running job. Checks up to MAX_SCANNED_RUNNING_JOBS jobs."""
+    """Return whether a dead worker still owns a running job."""
     dead = [worker.id for worker in workers if worker.health == WorkerHealth.DEAD]
     if not dead:
         return False
-    [(owns_jobs,)] = fetch_all(WORKERS_OWN_JOBS, {"workers": dead, "most": MAX_SCANNED_RUNNING_JOBS}, using)
+    [(owns_jobs,)] = fetch_all(WORKERS_OWN_JOBS, {"workers": dead}, using)
     return bool(owns_jobs)

@@ -23,7 +23,7 @@ STATUS_KEYS = {
     "failures": "task kind exception_class count is_partial at job_id message",
     "queues": (
         "name health reason served_by is_paused paused_at paused_by resume_at concurrency ready running scheduled "
-        "blocked failed overdue expired has_count_timed_out oldest_due_age done_per_minute failure_rate"
+        "blocked failed overdue expired has_count_timed_out oldest_due_age is_age_partial done_per_minute failure_rate"
     ),
     "workers": (
         "id host pid version queues excluded pool concurrency health running prefetched memory_mb started_at "

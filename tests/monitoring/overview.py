@@ -10,6 +10,9 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.models import Job, Worker
 
+# Replaces a statement, so that PostgreSQL cancels it.
+TIME_OUT = "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(10)"
+
 
 def add_worker(name: str = "w", *, ago: timedelta = timedelta(seconds=1), **columns: Any) -> None:
     fields = {"host": "h", "pid": 1, "concurrency": 4, "queues": ["*"], **columns}

@@ -9,10 +9,10 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, JobStats, LimitState, Prerequisite
-from django_pgqueue.monitoring.stalls import MAX_SCANNED_BLOCKED_JOBS
+from django_pgqueue.monitoring import ages
 from tests.support.jobs import new_jobs
 
-from .overview import add_job, add_worker
+from .overview import TIME_OUT, add_job, add_worker
 
 pytestmark = pytest.mark.django_db
 HOURS = timedelta(hours=6)
@@ -27,14 +27,17 @@ def get_critical_problems() -> list[str]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_limited_job_without_a_worker_is_critical() -> None:
+def test_limited_job_without_a_worker_is_critical(monkeypatch: pytest.MonkeyPatch) -> None:
     add_limited_job()
     with pytest.raises(SystemExit, match="2"):
         call_command("pgqueue", "health", "--critical-only")
     assert get_critical_problems() == ["no_worker"]
     add_worker(queues=["other"])
     assert get_critical_problems() == ["unserved"]
-    new_jobs(MAX_SCANNED_BLOCKED_JOBS, queue="other", state="blocked", limit_key="a")
+    new_jobs(10, queue="other", state="blocked", limit_key="a")
+    assert get_critical_problems() == ["unserved"]
+    monkeypatch.setattr(ages, "SAMPLED_JOBS", 10)
+    monkeypatch.setattr(ages, "OLDEST_BLOCKED_JOBS", TIME_OUT)
     assert get_critical_problems() == ["unserved"]
 
 

@@ -191,7 +191,7 @@ def always_fail():
 
 @pytest.mark.django_db(transaction=True)
 def test_retried_attempts_do_not_displace_failed_jobs_from_count(monkeypatch):
-    for module in ("status", "overview"):
+    for module in ("failures", "overview"):
         monkeypatch.setattr(f"django_pgqueue.monitoring.{module}.MAX_SCANNED_ROWS", 1)
     for max_attempts in (1, 20):
         always_fail.using(max_attempts=max_attempts).enqueue()

@@ -120,7 +120,8 @@ def _serialize_queue(queue: QueueOverview) -> dict[str, Any]:
     return {
         **_select_attributes(queue, ["name", "health", "reason", "served_by"]),
         **_select_attributes(queue.status, ["is_paused", "paused_at", "paused_by", "resume_at"]),
-        **_select_attributes(queue.status, ["concurrency", *counts, "has_count_timed_out", "oldest_due_age"]),
+        **_select_attributes(queue.status, ["concurrency", *counts, "has_count_timed_out"]),
+        **_select_attributes(queue.status, ["oldest_due_age", "is_age_partial"]),
         "done_per_minute": queue.five_minutes.per_minute,
         "failure_rate": queue.hour.failure_rate,
     }
@@ -155,7 +156,7 @@ def build_report_sections(overview: Overview, reruns: list[ReclaimedJob]) -> Ite
         ("OLDEST BLOCKED", overview.oldest_blocked),
     ):
         if job is not None:
-            summary = f"job {job.job_id} ({job.task}) in queue {job.queue}, for {format_duration(job.age)}"
+            summary = f"job {job.job_id} ({job.task}) in queue {job.queue}, for {job.age_label}"
             yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
     yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
@@ -241,7 +242,7 @@ def _build_queue_row(queue: QueueOverview) -> tuple[str, ...]:
         format_job_count([status], "scheduled", minus=status.overdue),
         format_job_count([status], "expired"),
         format_job_count([status], "failed"),
-        "" if status.oldest_due_age is None else format_duration(status.oldest_due_age),
+        status.oldest_due_age_label,
         f"{queue.five_minutes.per_minute:,.1f}",
         "" if hour.failure_rate is None else format_percentage(hour.failure_rate),
         format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95),

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from django.db import connection
 
-from django_pgqueue.monitoring import stalls
+from django_pgqueue.monitoring import ages, stalls
 from django_pgqueue.monitoring.counts import MAX_COUNT
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from tests.integration.plans.explain import explain
@@ -46,7 +46,8 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
     for query, max_buffers in (
         (stalls.fetch_longest_running_jobs, 500),
         (partial(stalls.fetch_hung_jobs, timedelta(0)), 500),
-        (stalls.fetch_oldest_blocked_jobs, 500),
+        (partial(ages.fetch_oldest_blocked_jobs, sample_only=True), 500),
+        (partial(ages.fetch_ready_ages, ["default"], sample_only=True), 500),
         (partial(stalls.fetch_stalled_limits, timedelta(0)), 15_000),
         (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 600),
         (fetch_worker_demand_by_queue, 15_000),
@@ -57,3 +58,10 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
         max_rows = MAX_COUNT + 1 if is_count else 50_000
         assert plan.buffers <= max_buffers, plan
         assert most_rows <= max_rows, plan
+    # The exact ages read the 200,000 ready and the 400,000 blocked jobs, but not the 1,160,000 that are done.
+    for query, max_buffers in (
+        (partial(ages.fetch_ready_ages, ["default"]), 6_000),
+        (ages.fetch_oldest_blocked_jobs, 12_000),
+    ):
+        plan = explain(partial(query, using="default"), using="default")
+        assert plan.buffers <= max_buffers, plan
