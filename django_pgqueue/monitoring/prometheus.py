@@ -26,6 +26,7 @@ from .stats import (
     OVERFLOW_KEY,
     CountersByTask,
     Histogram,
+    RecentQueueStats,
     StatsCollector,
     TaskStatsCounters,
 )
@@ -258,7 +259,7 @@ def _build_queue_status_gauges(queues: Sequence[QueueOverview]) -> Iterator[Metr
         expired.add_metric((queue.name,), status.expired)
         health.add_metric((queue.name, str(queue.health)), 1)
         for outcome in OUTCOMES:
-            attempts.add_metric((queue.name, outcome), getattr(recent_stats, outcome))
+            attempts.add_metric((queue.name, outcome), _count_attempts(recent_stats, outcome))
         for percentile, wait in (("50", recent_stats.wait_p50), ("95", recent_stats.wait_p95)):
             if wait is not None:
                 waits.add_metric((queue.name, percentile), wait.total_seconds())
@@ -289,6 +290,12 @@ def _group_counters_by_labels(counts: CountersByTask, labels: Sequence[str]) -> 
     return groups
 
 
+def _count_attempts(stats: RecentQueueStats | TaskStatsCounters, outcome: str) -> int:
+    # A killed worker cannot count its last attempts. The worker that reclaims their jobs retries them.
+    count: int = getattr(stats, outcome)
+    return count + stats.reclaimed if outcome == "retried" else count
+
+
 def _build_task_metrics(groups: CountersByLabels) -> Iterator[Metric]:
     claimed = CounterMetricFamily("pgqueue_claimed", "Jobs that were claimed.", labels=("queue", "task"))
     reclaimed = CounterMetricFamily(
@@ -306,7 +313,7 @@ def _build_task_metrics(groups: CountersByLabels) -> Iterator[Metric]:
         claimed.add_metric(labels, sum(count.claimed for count in counts))
         reclaimed.add_metric(labels, sum(count.reclaimed for count in counts))
         for outcome in OUTCOMES:
-            attempts.add_metric((*labels, outcome), sum(getattr(count, outcome) for count in counts))
+            attempts.add_metric((*labels, outcome), sum(_count_attempts(count, outcome) for count in counts))
         total = sum(count.run_seconds for count in counts)
         runs.add_metric(
             labels,
