@@ -18,6 +18,13 @@ groups:
           severity: warning
         annotations:
           summary: Jobs in queue {{ $labels.queue }} are waiting too long for a worker.
+      - alert: QueuePaused
+        expr: max by (database) (pgqueue_problems_by_kind{kind="paused"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Jobs are waiting too long in a paused queue.
       - alert: LimitStalled
         expr: max by (database) (pgqueue_problems_by_kind{kind="stalled_limit"}) > 0
         for: 1m

@@ -12,9 +12,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..conf import Thresholds
+from ..constants import ALL_QUEUES
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
-from .ages import JobWithAge
+from ..tasks.registry import task_providers
+from .ages import JobWithAge, format_age
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
@@ -293,6 +295,7 @@ PROBLEM_TITLES = {
     QueueHealth.UNSERVED.value: gettext_lazy("Queue has no worker"),
     QueueHealth.STUCK.value: gettext_lazy("Queue is stuck"),
     QueueHealth.BEHIND.value: gettext_lazy("Queue is behind"),
+    QueueHealth.PAUSED.value: gettext_lazy("Paused with old jobs"),
     NO_WORKER: gettext_lazy("No workers"),
     TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
     STALLED_LIMIT: gettext_lazy("Limit is stalled"),
@@ -343,7 +346,7 @@ def find_queue_problems(
             kind=NO_WORKER,
             subject="",
             text=text % {"queues": _format_name_list(unserved)},
-            hint=_("start a worker: %(command)s") % {"command": format_command("runworker", using)},
+            hint=_suggest_worker_for_queues(unserved, using),
         )
     for queue in queues:
         if queue.health == QueueHealth.UNSERVED and no_worker_alive:
@@ -374,6 +377,36 @@ def find_queue_problems(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
             )
+
+
+def find_paused_queue_problems(
+    queues: Sequence[QueueOverview], thresholds: Thresholds, *, using: str
+) -> Iterator[Problem]:
+    """Yield a warning for each pause that holds back a job that has waited for `thresholds.stuck_after`.
+
+    A pause of all queues gets a single warning.
+    """
+    late = [queue for queue in queues if _get_longest_job_delay(queue) > thresholds.stuck_after]
+    late.sort(key=_get_longest_job_delay, reverse=True)
+    if held := [queue for queue in late if queue.status.are_all_paused]:
+        text = _("Every queue is paused, and jobs are waiting in %(queues)s, the oldest for %(time)s")
+        yield _build_pause_problem(ALL_QUEUES, text, held, using)
+    for queue in late:
+        if queue.status.has_pause:
+            text = _("Queue %(queues)s is paused, and its oldest job has waited for %(time)s")
+            yield _build_pause_problem(queue.name, text, [queue], using)
+
+
+def _build_pause_problem(name: str, text: str, queues: Sequence[QueueOverview], using: str) -> Problem:
+    age = format_age(_get_longest_job_delay(queues[0]), is_partial=queues[0].status.is_age_partial)
+    command = format_command(f"pgqueue queues resume {quote(name)}", using)
+    return Problem(
+        severity=Severity.WARNING,
+        kind=QueueHealth.PAUSED.value,
+        subject=name,
+        text=text % {"queues": _format_name_list([queue.name for queue in queues]), "time": age},
+        hint=_("if the pause is no longer needed, end it: %(command)s") % {"command": command},
+    )
 
 
 def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timedelta, using: str) -> set[str]:
@@ -662,6 +695,18 @@ def _suggest_fix_for_queue(queue: QueueOverview, postponed: Sequence[PostponedTa
     return _("start a worker: %(command)s") % {
         "command": format_command(f"runworker --queue-name {quote(queue.name)}", using)
     }
+
+
+def _suggest_worker_for_queues(names: Sequence[str], using: str) -> str:
+    """Suggest a plain worker, unless an integration such as Celery makes it skip one of the queues."""
+    try:
+        is_skipped = any(set(names) & set(each.find_dedicated_queues()) for each in task_providers.values())
+    except (
+        Exception
+    ):  # The provider imports the project's tasks, whose errors must not stop the health check.
+        is_skipped = True
+    command = f"runworker -Q {quote(','.join(names))}" if is_skipped else "runworker"
+    return _("start a worker: %(command)s") % {"command": format_command(command, using)}
 
 
 def _suggest_fix_for_hung_job(job: JobWithAge, using: str) -> str:

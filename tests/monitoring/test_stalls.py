@@ -282,7 +282,7 @@ def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
             "promql_expr_test": [{"expr": query, "eval_time": "10m", "exp_samples": expected}],
         }
 
-    new_job(queue="paused", enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    job_id = new_job(queue="paused")
     operations.pause_queue("paused")
     new_job(queue="unserved")  # It has not waited for `behind_after`, so its worker may be restarting.
     cases = [build_case({}, ["QueueMetricsMissing"]), build_case(get_samples(), [])]
@@ -292,11 +292,15 @@ def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
         "ScheduledRunFailed": stage_failed_schedule,
         "LimitStalled": stage_stalled_limit,
         "JobRunningTooLong": stage_long_running_job,
-        "QueueStuck": lambda: operations.resume_queue("paused"),
+        "QueuePaused": lambda: Job.objects.filter(pk=job_id).update(
+            enqueued_at=Now() - HOUR, run_after=Now() - HOUR
+        ),
     }.items():
         stage()
         alerts.append(alert)
         cases.append(build_case(get_samples(), alerts))
+    operations.resume_queue("paused")
+    cases.append(build_case(get_samples(), [*alerts[:-1], "QueueStuck"]))
     rules, test_file = ROOT / "docs/alerts.yml", tmp_path / "test.yml"
     test_file.write_text(yaml.safe_dump({"rule_files": [str(rules)], "tests": cases}))
     subprocess.run(["promtool", "check", "rules", rules], check=True)
