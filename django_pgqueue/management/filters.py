@@ -15,9 +15,11 @@ from django.db.models.functions import Cast, Concat, Now
 from django.utils import timezone
 
 from .. import parsing
-from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, State, parse_row_id
+from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, FailureKind, State, parse_row_id
 from ..db.sql import select_ids
 from ..models import Job
+from ..models.failure import match_last_failure
+from ..models.querysets import match_path_or_name
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.base import has_passed, validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
@@ -27,7 +29,16 @@ from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_q
 if TYPE_CHECKING:
     from ..models.querysets import JobQuerySet
 
-FILTER_OPTIONS = ("state", "queue_name", "task", "older_than", "finished_within", "unique_key", "where")
+FILTER_OPTIONS = (
+    "state",
+    "queue_name",
+    "task",
+    "exception",
+    "older_than",
+    "finished_within",
+    "unique_key",
+    "where",
+)
 
 
 def add_job_filter_options(parser: CommandParser, default_states: Sequence[State]) -> None:
@@ -44,6 +55,12 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
     )
     add("--queue-name", action=JoinWithCommas, metavar="NAMES", help="Comma-separated queue names.")
     add("--task", help="A task's dotted path or its last components, such as tasks.send_receipt.")
+    add(
+        "--exception",
+        metavar="CLASS",
+        help="The exception of the job's latest failure, as a dotted path or a class name. For a failure without an"
+        " exception, give its kind, such as lease_expired.",
+    )
     add(
         "--older-than",
         metavar="DURATION",
@@ -91,6 +108,8 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         if not (task.strip() and is_valid_postgres_text(task)):
             raise usage_error(f"--task must be a dotted path or its last components, got {task!r}.")
         jobs = jobs.filter(Q(task=task) | Q(task__endswith=f".{task}") | Q(task__endswith=f":{task}"))
+    if (exception := options["exception"]) is not None:
+        jobs = jobs.filter(match_last_failure(_parse_exception_option(exception)))
     if options["older_than"] is not None:
         jobs = jobs.filter(enqueued_at__lt=Now() - parse_duration("--older-than", options["older_than"]))
     if (within := options["finished_within"]) is not None:
@@ -104,6 +123,16 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
             raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
         jobs = jobs.filter(unique_key=key)
     return jobs
+
+
+def _parse_exception_option(text: str) -> Q:
+    if not (text.strip() and is_valid_postgres_text(text)):
+        raise usage_error(
+            f"--exception must be a dotted path, a class name or a kind of failure, got {text!r}."
+        )
+    if text in FailureKind.values:
+        return Q(exception_class="", kind=text)
+    return match_path_or_name("exception_class", text)
 
 
 def apply_where_options(

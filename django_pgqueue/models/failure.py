@@ -49,3 +49,12 @@ class Failure(models.Model):
     def __str__(self) -> str:
         text = _("job %(job)s, generation %(generation)s: %(kind)s")
         return text % {"job": self.job_id, "generation": self.generation, "kind": self.get_kind_display()}
+
+
+def match_last_failure(condition: models.Q) -> models.Exists:
+    """Return a filter for the jobs whose latest failure meets a condition."""
+    same_job = Failure.objects.filter(job_id=models.OuterRef("job_id"))
+    latest_id = same_job.order_by(OLDEST_FIRST.desc()).values("pk")[:1]
+    return models.Exists(
+        Failure.objects.filter(condition, job_id=models.OuterRef("pk"), pk=models.Subquery(latest_id))
+    )

@@ -524,7 +524,8 @@ def find_frequent_failure_problems(
     for group in groups:
         if group.count >= thresholds.failures and group.is_open:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
-            filters = f"--state failed --task {quote(group.task or 'TASK')} --finished-within 12h"
+            task, cause = quote(group.task or "TASK"), quote(group.exception_class or group.kind)
+            filters = f"--state failed --task {task} --exception {cause} --finished-within 1h"
             command = format_command(f"pgqueue jobs retry {filters}", using)
             yield Problem(
                 severity=Severity.WARNING,

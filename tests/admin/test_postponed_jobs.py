@@ -124,7 +124,8 @@ def test_summaries_omit_the_advice_for_one_job_and_suggest_retrying_all(superuse
         assert "no plan" in text and "Deploy it" not in text
     assert "Deploy it" in superuser_client.get(f"{JOBS}{job_id}/change/").text
 
-    command = "pgqueue jobs retry --state failed --task shop.tasks.nothing --finished-within 12h"
+    command = "pgqueue jobs retry --state failed --task shop.tasks.nothing"
+    command += " --exception builtins.TypeError --finished-within 1h"
     assert command in status
     call_command(*command.split(), stdout=StringIO())
     assert Job.objects.get(state="failed").pk == other_id

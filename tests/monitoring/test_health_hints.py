@@ -1,11 +1,17 @@
 """The commands that the health check suggests act on what the problem describes."""
 
+import shlex
+from datetime import timedelta
+from io import StringIO
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from django.core.management import CommandError, call_command
+from django.db.models.functions import Now
 
 from django_pgqueue import operations
+from django_pgqueue.models import Failure, Job
 from django_pgqueue.tasks.registry import task_providers
 
 from .overview import add_job
@@ -25,3 +31,38 @@ def test_suggested_worker_serves_a_queue_that_a_plain_worker_skips(
     add_job(queue="gpu")
     (problem,) = operations.overview().problems
     assert problem.hint == f"start a worker: manage.py {command}"
+
+
+def add_failed_job(*causes: str, ago: timedelta = timedelta(0), task: str = "shop.tasks.a") -> int:
+    job = add_job(task=task, state="failed", finished_at=Now() - ago)
+    for cause in causes:
+        columns = {"kind": "error", "exception_class": cause} if "." in cause else {"kind": cause}
+        Failure.objects.create(job=job, generation=1, task=task, created_at=Now() - ago, **columns)
+    return job.pk
+
+
+def retry(*args: str) -> set[int]:
+    call_command(*args, stdout=StringIO())
+    return set(Job.objects.ready().values_list("pk", flat=True))
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("cause", ["shop.Error", "shop.f.<locals>.Error", "lease_expired"])
+def test_suggested_retry_selects_only_the_jobs_of_its_alert(cause: str) -> None:
+    expected = {add_failed_job("builtins.KeyError", cause), *(add_failed_job(cause) for _ in range(9))}
+    add_failed_job(cause, "builtins.KeyError")
+    add_failed_job("other.shop.Error")
+    add_failed_job("crashed")
+    add_failed_job(cause, task="shop.tasks.b")
+    add_failed_job(cause, ago=timedelta(hours=2))
+    (problem,) = operations.overview().problems
+    assert retry(*shlex.split(problem.hint.partition("manage.py ")[2])) == expected
+
+
+@pytest.mark.django_db(transaction=True)
+def test_exception_option_accepts_a_class_name_but_no_empty_value() -> None:
+    expected = add_failed_job("builtins.KeyError")
+    add_failed_job("shop.MissingKeyError")
+    with pytest.raises(CommandError, match="--exception must be"):
+        retry("pgqueue", "jobs", "retry", "--exception", "")
+    assert retry("pgqueue", "jobs", "retry", "--exception", "KeyError") == {expected}
