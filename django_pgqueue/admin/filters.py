@@ -10,7 +10,7 @@ from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
 from django.db.models import Case, Q, QuerySet, When
-from django.db.models.functions import Now
+from django.db.models.functions import Greatest, Now
 from django.http import HttpRequest
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -19,8 +19,9 @@ from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
-from ..models import Worker
-from ..models.querysets import IS_ABANDONED, match_indexed_header
+from ..models import Failure, Worker
+from ..models.failure import match_last_failure
+from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.queues import get_configured_queue_names
 from .page_state import get_page_state
@@ -31,6 +32,12 @@ HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
 # The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
+# The time from which a job's age is measured. As in `monitoring.ages`, a start time in the past does not count.
+AGE_SINCE = Case(
+    When(state__in=WAITING_STATES, then=Greatest("enqueued_at", "run_after")),
+    When(state=State.RUNNING, then="last_attempted_at"),
+    default="finished_at",
+)
 
 
 class ChoiceFilter(admin.SimpleListFilter):
@@ -98,10 +105,36 @@ class RecentValuesFilter(ChoiceFilter):
 
 
 class TaskFilter(RecentValuesFilter):
-    """Filter by task path."""
+    """Filter by task."""
 
     title = _("task")
     parameter_name = "task"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Match a task's path, or the short name that the lists show."""
+        return queryset.filter(match_path_or_name("task", value)) if (value := self.value()) else queryset
+
+
+class LastExceptionFilter(ChoiceFilter):
+    """Filter jobs by the exception class of their latest failure. The filter is offered for failed jobs."""
+
+    title = _("exception")
+    parameter_name = "exception_class"
+
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
+        """Return the selected class and, on the tab of failed jobs, the classes of the newest failures."""
+        cache = get_page_state(request).filter_values
+        if request.GET.get("state") == State.FAILED and self.parameter_name not in cache:
+            newest = Failure.objects.using(get_queue_database()).order_by("-pk")
+            names = set(newest.values_list("exception_class", flat=True)[:SAMPLED_ROWS])
+            cache[self.parameter_name] = sorted(names)[:MAX_CHOICES]
+        values = filter(None, {*cache.get(self.parameter_name, ()), self.value()})
+        return [(value, value) for value in sorted(values)]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the jobs whose latest failure has the selected exception class."""
+        value = self.value()
+        return queryset.filter(match_last_failure(Q(exception_class=value))) if value else queryset
 
 
 class CreationTimeFilter(ChoiceFilter):
@@ -182,10 +215,11 @@ class PaginationCursorFilter(IdFilter):
 
 
 class StateFilter(ChoiceFilter):
-    """Filter jobs by state, with extra choices for unfinished jobs and for expired leases."""
+    """Filter jobs by state, with extra choices for unfinished jobs, due jobs and expired leases."""
 
     title = _("state")
     parameter_name = "state"
+    due = "due"
     expired = "expired"
     unfinished = "unfinished"
 
@@ -194,6 +228,7 @@ class StateFilter(ChoiceFilter):
         return [
             *State.choices,
             (self.unfinished, _("unfinished")),
+            (self.due, _("due")),
             (self.expired, _("running, lease expired")),
         ]
 
@@ -201,6 +236,8 @@ class StateFilter(ChoiceFilter):
         """Return the jobs in the chosen state."""
         if self.value() == self.expired:
             return queryset.filter(IS_ABANDONED)
+        if self.value() == self.due:
+            return queryset.filter(Q(state=State.READY) | Q(state=State.SCHEDULED, run_after__lt=Now()))
         if self.value() == State.BLOCKED:
             return queryset.filter(IS_BLOCKED_BY_LIMIT | IS_BLOCKED_BY_PREREQUISITES)
         if self.value() == self.unfinished:
@@ -285,11 +322,6 @@ class JobAgeFilter(ChoiceFilter):
 
     title = _("age")
     parameter_name = "age"
-    since = Case(
-        When(state__in=WAITING_STATES, then="run_after"),
-        When(state=State.RUNNING, then="last_attempted_at"),
-        default="finished_at",
-    )
 
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return two filter choices for each time period, such as "up to 1 hour" and "over 1 hour"."""
@@ -310,7 +342,7 @@ class JobAgeFilter(ChoiceFilter):
         limit = Now() - PERIODS[value.removeprefix("over-")][0]
         is_older = value.startswith("over-")
         condition = Q(since__lt=limit) if is_older else Q(since__range=(limit, Now()))
-        filtered: QuerySet[Any] = queryset.alias(since=self.since).filter(condition)
+        filtered: QuerySet[Any] = queryset.alias(since=AGE_SINCE).filter(condition)
         return filtered
 
 

@@ -73,7 +73,7 @@ def test_job_list_does_not_load_large_columns(superuser_client: Client, make_job
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", ["1", "-3.2", "5", "x"])
+@pytest.mark.parametrize("order", ["1", "-3.2", "4", "x"])
 def test_ordering_by_an_unsortable_column_is_ignored(
     order: str, superuser_client: Client, make_job: MakeJob
 ) -> None:

@@ -9,6 +9,7 @@ from django.db import connection
 from django.test import Client
 from django.utils import timezone
 
+from django_pgqueue import operations
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring import counts
 from tests.admin.helpers import capture_queries, get_page_text
@@ -28,9 +29,11 @@ def test_ready_jobs_are_listed_in_claim_order(superuser_client: Client, make_job
     other = make_job(queue="a-queue")
     assert get_listed_ids(superuser_client, "state=ready&queue=default") == [first.pk, second.pk, last.pk]
     assert get_listed_ids(superuser_client, "state=ready") == [other.pk, first.pk, second.pk, last.pk]
-    assert "The jobs that will run next are listed first." in get_page_text(
-        superuser_client.get(f"{JOBS}?state=ready")
-    )
+    text = get_page_text(superuser_client.get(f"{JOBS}?state=ready"))
+    assert "by queue, in the order in which each queue will start them." in text and "paused" not in text
+    operations.pause_queue("a-queue")
+    text = get_page_text(superuser_client.get(f"{JOBS}?state=ready"))
+    assert "No jobs start in these paused queues: a-queue." in text and "run next" not in text
 
 
 def test_scheduled_jobs_are_listed_by_due_time(superuser_client: Client, make_job: MakeJob) -> None:

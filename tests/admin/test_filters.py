@@ -73,13 +73,13 @@ def test_age_filter_matches_the_age_shown_in_the_job_list(
     now = timezone.now()
     long_ago, recently = now - timedelta(hours=2), now - timedelta(minutes=2)
     old = [
-        make_job("ready", run_after=long_ago),
+        make_job("ready", enqueued_at=long_ago, run_after=long_ago),
         make_job("running", last_attempted_at=long_ago),
         make_job("done", finished_at=long_ago),
     ]
     make_job("scheduled", run_after=now + timedelta(days=1))
     young = [
-        make_job("ready", run_after=recently),
+        make_job("ready", enqueued_at=recently, run_after=long_ago),
         make_job("failed", finished_at=recently, run_after=long_ago),
     ]
     assert listed(superuser_client, "age=over-1h") == [job.pk for job in reversed(old)]
@@ -98,7 +98,9 @@ def test_worker_filter_lists_jobs_in_any_state(superuser_client: Client, make_jo
     assert listed(superuser_client, "worker=a") == [done.pk, mine[1].pk, mine[0].pk]
     assert listed(superuser_client, "worker=a&state=running") == [job.pk for job in mine]
     assert "?worker=b" in superuser_client.get(JOBS).content.decode()
-    assert "The oldest jobs are listed first." in get_page_text(superuser_client.get(f"{JOBS}?state=running"))
+    assert "in the order in which they were enqueued." in get_page_text(
+        superuser_client.get(f"{JOBS}?state=running")
+    )
 
 
 def test_choosing_a_filter_resets_pagination(superuser_client: Client, make_job: MakeJob) -> None:

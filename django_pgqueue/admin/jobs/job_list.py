@@ -36,7 +36,7 @@ from .. import display, timeouts
 from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList
 from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
-from ..filters import BEFORE_PARAM, StateFilter
+from ..filters import AGE_SINCE, BEFORE_PARAM, StateFilter
 from ..page_state import get_page_state
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
@@ -54,6 +54,14 @@ MAX_LINE_CHARS = 200
 # accepts 65,535.
 MAX_SEARCH_MATCHES = 50_000
 MAX_NAMED_TASKS = 3
+# Sorts by age in a link. Django's own value is the column's position, which depends on the user's permissions.
+OLDEST_FIRST = "age"
+
+
+def build_oldest_waiting_url(queue: str, *, blocked: bool = False) -> str:
+    """Return the URL that lists a queue's due or blocked jobs, which "Oldest wait" measures, oldest first."""
+    state = State.BLOCKED if blocked else StateFilter.due
+    return display.admin_url("job_changelist", queue=queue, state=state, **{ORDER_VAR: OLDEST_FIRST})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +88,12 @@ class JobChangeList(BoundedChangeList):
         self, request: HttpRequest, exclude_parameters: list[str | None] | None = None
     ) -> QuerySet[Any]:
         """Return the jobs that match the filters and the search."""
-        self.state = self.params.get("state", "")
+        self.tab = self.params.get("state", "")
+        # Actions treat the due jobs as ready, so that they spare a job that has started since it was listed.
+        self.state = State.READY if self.tab == StateFilter.due else self.tab
+        if self.params.get(ORDER_VAR) == OLDEST_FIRST and age in self.list_display:
+            self.params[ORDER_VAR] = position = str(list(self.list_display).index(age))
+            self.filter_params[ORDER_VAR] = [position]
         self.jobs_in_any_state = super().get_queryset(request, ["state"])
         jobs = super().get_queryset(request, exclude_parameters)
         return self._search(request, jobs, term) if (term := self.query.strip()) else jobs
@@ -91,7 +104,7 @@ class JobChangeList(BoundedChangeList):
             return super().select_matching_ids(limit)
         ids: list[int] = []
         for state, condition, ordering in STATE_INDEXES:
-            if state in UNFINISHED_STATES and self.state in (state, StateFilter.unfinished):
+            if state in UNFINISHED_STATES and self.tab in (state, StateFilter.unfinished):
                 jobs = self.jobs_in_any_state.filter(condition).order_by(*ordering)
                 ids += jobs.values_list("pk", flat=True)[: limit - len(ids)]
         return ids
@@ -102,15 +115,42 @@ class JobChangeList(BoundedChangeList):
         if self.query.strip() or self.params.get(ORDER_VAR):
             return ""
         notes: dict[str, str] = {
-            **dict.fromkeys(WAITING_STATES, _("The jobs that will run next are listed first.")),
-            State.RUNNING: _("The oldest jobs are listed first."),
+            State.READY: _("Jobs are listed by queue, in the order in which each queue will start them."),
+            State.SCHEDULED: _("Jobs are listed in the order in which they become due."),
+            State.BLOCKED: _(
+                "Jobs are listed by limit, in the order in which each will unblock them. Workflow steps follow."
+            ),
+            State.RUNNING: _("Jobs are listed in the order in which they were enqueued."),
             StateFilter.unfinished: _("Running jobs are listed first."),
         }
-        return notes.get(self.state, "")
+        return notes.get(self.tab, "")
+
+    @property
+    def paused_queues_note(self) -> str:
+        """A sentence that names the paused queues in which this page's jobs are waiting, or an empty string."""
+        names = {job.queue for job in self.result_list if job.state in WAITING_STATES and job.is_queue_paused}
+        text = _("No jobs start in these paused queues: %(queues)s.")
+        return text % {"queues": ", ".join(sorted(names))} if names else ""
+
+    @property
+    def has_failure_groups_link(self) -> bool:
+        """Whether the page offers "Group by cause"."""
+        return self.tab == State.FAILED and bool(display.admin_url("failure_changelist"))
+
+    @property
+    def hidden_matches_url(self) -> str:
+        """The URL of the unfiltered search if the filters hide a job that the term identifies, or an empty string."""
+        if not (self.exact_match_ids and (filters := self.get_filters_params())):
+            return ""
+        matches = Q(pk__in=self.exact_match_ids)
+        with timeouts.give_up_on_timeout():
+            if self.root_queryset.filter(matches).count() > self.queryset.filter(matches).count():
+                return self.get_query_string(dict.fromkeys(filters))
+        return ""
 
     def count_matching_rows(self) -> CappedCount:
         """Return the count of the selected tab, if it has one, so that the tab and the list agree."""
-        return self.counts_by_state.get(self.state) or super().count_matching_rows()
+        return self.counts_by_state.get(self.tab) or super().count_matching_rows()
 
     @cached_property
     def counts_by_state(self) -> dict[str, CappedCount]:
@@ -119,7 +159,7 @@ class JobChangeList(BoundedChangeList):
             return {}
         tabs = {state: {state} for state in State.values}
         tabs |= {"": set(State.values), StateFilter.unfinished: set(UNFINISHED_STATES)}
-        if self.state not in ("", State.DONE) and self.get_filters_params().keys() != {"state"}:
+        if self.tab not in ("", State.DONE) and self.get_filters_params().keys() != {"state"}:
             # Filtering the done jobs would scan the table, although this list needs only its own index.
             del tabs[""], tabs[State.DONE]
         totals = count_jobs_by_state(self.jobs_in_any_state, tabs.keys())
@@ -135,6 +175,7 @@ class JobChangeList(BoundedChangeList):
             return jobs.filter(pk__in=ids)
         job_id = parse_row_id(term.removeprefix("#"))
         if job_id is not None and term.startswith("#"):
+            self.exact_match_ids = (job_id,)
             return jobs.filter(pk=job_id)
         identifier = SearchTerms.parse(term).identifier
         # Django calls this method again to run an action.
@@ -282,14 +323,16 @@ class JobChangeList(BoundedChangeList):
     def get_state_tabs(self) -> list[JobStateTab]:
         """Return the tabs above the job list, one for each job state."""
         choices = [("", _("All")), (StateFilter.unfinished, _("unfinished")), *State.choices]
-        if self.state in (State.RUNNING, StateFilter.expired):
+        if self.tab == StateFilter.due:
+            choices.append((StateFilter.due, _("due")))
+        if self.tab in (State.RUNNING, StateFilter.expired):
             choices.append((StateFilter.expired, _("lease expired")))
         return [
             JobStateTab(
                 label=str(label),
                 url=self.get_query_string({"state": state or None}, remove=[BEFORE_PARAM]),
                 count=str(self.counts_by_state.get(state, "")),
-                is_selected=state == self.state,
+                is_selected=state == self.tab,
             )
             for state, label in choices
         ]
@@ -312,6 +355,12 @@ def build_postponement_error_expression() -> Case:
     """Return an expression for the error of a job that is waiting for a worker with a matching task, or NULL."""
     error = select_postponement(Left("note", MAX_LINE_CHARS))
     return Case(When(state__in=WAITING_STATES, then=error))
+
+
+@admin.display(description=gettext_lazy("age"), ordering=AGE_SINCE.asc(nulls_last=True))
+def age(job: JobRow) -> str:
+    """Show the job's age in a column that sorts the oldest jobs first."""
+    return display.age(job)
 
 
 @admin.display(description=gettext_lazy("task"))

@@ -200,6 +200,8 @@ def build_list_command(terms: SearchTerms, filters: Mapping[str, str], *, using:
             options.append(("--queue-name", value))
         elif name == "task":
             options.append(("--task", value))
+        elif name == "exception_class":
+            options.append(("--exception", value))
         elif name == "parent":
             options.append(("--where", f"{PARENT_JOB_HEADER}={parse_row_id(value.strip())}"))
         else:

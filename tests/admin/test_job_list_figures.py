@@ -1,0 +1,131 @@
+"""The job list's sorting, filters and links lead to the jobs that they name."""
+
+import html
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db.models.functions import Now
+from django.http import QueryDict
+from django.test import Client
+
+from django_pgqueue.admin.jobs.job_list import build_oldest_waiting_url
+from django_pgqueue.models import Job
+from tests.admin.factories import CONNECTION_ERROR, create_failure
+from tests.admin.helpers import Staff, get_page_text
+from tests.admin.paths import FAILURES, GROUPS, JOBS
+
+MakeJob = Callable[..., Job]
+HOUR = timedelta(hours=1)
+TASK = "shop.tasks.send_receipt"
+
+
+def get_rows(client: Client, url: str) -> list[Any]:
+    return list(client.get(url).context["cl"].result_list)
+
+
+def find_link(response: Any, text: str) -> str:
+    (url,) = re.findall(rf'<a href="([^"]*)"[^>]*>{text}</a>', response.text)
+    return html.unescape(url)
+
+
+def waiting_for(hours: int) -> dict[str, Any]:
+    return {"enqueued_at": Now() - 9 * HOUR, "run_after": Now() - hours * HOUR}
+
+
+def test_oldest_waiting_url_lists_only_the_measured_jobs_oldest_first(
+    superuser_client: Client, make_staff_client: Staff, make_job: MakeJob
+) -> None:
+    middle, oldest = make_job(**waiting_for(2)), make_job("scheduled", **waiting_for(3))
+    backdated, recent = make_job(run_after=Now() - 8 * HOUR), make_job(**waiting_for(1))
+    blocked = [make_job("blocked", limit_key="k", **waiting_for(hours)) for hours in (5, 4)]
+    for state in ("scheduled", "running", "done"):
+        make_job(state)
+    make_job(queue="other", **waiting_for(7))
+    for client in (superuser_client, make_staff_client("view_job")):  # Only one has a column of checkboxes.
+        assert get_rows(client, build_oldest_waiting_url("default")) == [oldest, middle, recent, backdated]
+        assert get_rows(client, build_oldest_waiting_url("default", blocked=True)) == blocked
+
+
+def test_cancelling_due_jobs_spares_a_job_that_has_started(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    make_job()
+    changelist = superuser_client.get(f"{JOBS}?state=due").context["cl"]
+    assert changelist.state == "ready"
+    assert [tab.label for tab in changelist.get_state_tabs() if tab.is_selected] == ["due"]
+
+
+@pytest.mark.parametrize("column", ["Age", "Duration"])
+def test_empty_values_are_sorted_last_in_both_directions(
+    column: str, superuser_client: Client, make_job: MakeJob
+) -> None:
+    first = make_job("done", last_attempted_at=Now() - 5 * HOUR, finished_at=Now() - 2 * HOUR)
+    empty = make_job("done", finished_at=None)
+    second = make_job("running", last_attempted_at=Now() - HOUR)
+    url = JOBS + find_link(superuser_client.get(JOBS), column)
+    assert get_rows(superuser_client, url) == [first, second, empty]
+    assert get_rows(superuser_client, JOBS + find_link(superuser_client.get(url), column)) == [
+        second,
+        first,
+        empty,
+    ]
+
+
+@pytest.mark.parametrize("term", ["%23{}", "{}"])
+def test_job_that_a_tab_hides_is_announced(term: str, superuser_client: Client, make_job: MakeJob) -> None:
+    job = make_job("done")
+    response = superuser_client.get(f"{JOBS}?state=failed&queue=default&q={term.format(job.pk)}")
+    assert get_rows(superuser_client, JOBS + find_link(response, "Search all jobs")) == [job]
+    for query in (f"state=done&q={term.format(job.pk)}", f"state=failed&q={term.format(job.pk + 1)}"):
+        assert "Search all jobs" not in superuser_client.get(f"{JOBS}?{query}").text
+
+
+def test_task_filter_accepts_the_short_name(superuser_client: Client, make_job: MakeJob) -> None:
+    job, nested = make_job(), make_job(task=f"other.{TASK}")
+    make_job(task="shop.tasks.resend_receipt")
+    failure = create_failure(job)
+    assert get_rows(superuser_client, f"{JOBS}?task=send_receipt") == [nested, job]
+    assert get_rows(superuser_client, f"{JOBS}?task={TASK}") == [job]
+    assert get_rows(superuser_client, f"{FAILURES}?task=send_receipt") == [failure]
+
+
+def test_exception_filter_matches_the_latest_failure_and_needs_permission(
+    superuser_client: Client, make_staff_client: Staff, make_job: MakeJob
+) -> None:
+    job, other = make_job("failed"), make_job("failed")
+    create_failure(job)
+    create_failure(other)
+    create_failure(other, "builtins.KeyError")
+    url = f"{JOBS}?exception_class={CONNECTION_ERROR}&state=failed"
+    assert html.escape(url.removeprefix(JOBS)) in superuser_client.get(f"{JOBS}?state=failed").text
+    assert get_rows(superuser_client, url) == [job]
+    viewer = make_staff_client("view_job")
+    assert viewer.get(url).status_code == 302
+    assert not re.search("KeyError|Group by cause", viewer.get(f"{JOBS}?state=failed").text)
+
+
+@pytest.mark.parametrize(
+    ("url", "expected", "ignored"),
+    [
+        (f"{JOBS}?state=failed", "over=7d", ""),
+        (
+            f"{JOBS}?state=failed&age=24h&queue=default&task=send_receipt&exception_class={CONNECTION_ERROR}",
+            f"over=24h&queue=default&task={TASK}&exception_class={CONNECTION_ERROR}",
+            "",
+        ),
+        (f"{JOBS}?state=failed&age=over-1h&worker=a&q=x", "over=7d", "search, age, worker"),
+        (f"{FAILURES}?over=24h&kind=error&task={TASK}", f"over=24h&kind=error&task={TASK}", ""),
+        (f"{FAILURES}?job=1", "over=7d", "job"),
+    ],
+)
+def test_group_link_keeps_the_filters_or_says_which_it_drops(
+    url: str, expected: str, ignored: str, superuser_client: Client, make_job: MakeJob
+) -> None:
+    create_failure(make_job("failed", finished_at=Now() - HOUR))
+    response = superuser_client.get(url)
+    path, _mark, query = find_link(response, "Group by cause").partition("?")
+    assert (path, QueryDict(query)) == (GROUPS, QueryDict(expected))
+    assert "".join(re.findall(r"ignore these filters: (.*?)\.", get_page_text(response))) == ignored
