@@ -12,7 +12,7 @@ from django.http import QueryDict
 from django.test import Client
 
 from django_pgqueue.admin.jobs.job_list import build_oldest_waiting_url
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Rejection
 from tests.admin.factories import CONNECTION_ERROR, create_failure
 from tests.admin.helpers import Staff, get_page_text
 from tests.admin.paths import FAILURES, GROUPS, JOBS
@@ -81,6 +81,17 @@ def test_job_that_a_tab_hides_is_announced(term: str, superuser_client: Client, 
     assert get_rows(superuser_client, JOBS + find_link(response, "Search all jobs")) == [job]
     for query in (f"state=done&q={term.format(job.pk)}", f"state=failed&q={term.format(job.pk + 1)}"):
         assert "Search all jobs" not in superuser_client.get(f"{JOBS}?{query}").text
+
+
+def test_count_of_rejected_completions_leads_to_its_period(superuser_client: Client) -> None:
+    recent, _old = (
+        Rejection.objects.create(
+            job_id=1, generation=1, action="complete", verdict="superseded", created_at=Now() - age
+        )
+        for age in (HOUR, 25 * HOUR)
+    )
+    url = find_link(superuser_client.get(JOBS), "1 rejected completion in the last 24 hours")
+    assert get_rows(superuser_client, url) == [recent]
 
 
 def test_task_filter_accepts_the_short_name(superuser_client: Client, make_job: MakeJob) -> None:
