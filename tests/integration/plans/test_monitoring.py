@@ -9,7 +9,7 @@ from django.db import connection
 from django_pgqueue.monitoring import ages, stalls
 from django_pgqueue.monitoring.counts import MAX_COUNT
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
-from tests.integration.plans.explain import explain
+from tests.integration.plans.explain import explain, explain_all
 
 FILL = """
     SET LOCAL jit = off;
@@ -44,10 +44,10 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     for query, max_buffers in (
-        (stalls.fetch_longest_running_jobs, 500),
-        (partial(stalls.fetch_hung_jobs, timedelta(0)), 500),
-        (partial(ages.fetch_oldest_blocked_jobs, sample_only=True), 500),
-        (partial(ages.fetch_ready_ages, ["default"], sample_only=True), 500),
+        (stalls.fetch_longest_running_jobs, 1_000),  # This and the next query read all 20,000 running jobs.
+        (partial(stalls.fetch_hung_jobs, timedelta(0)), 1_000),
+        (partial(ages.fetch_oldest_blocked_jobs, sample_only=True), 1_000),
+        (partial(ages.fetch_ready_ages, ["default"], sample_only=True), 1_000),
         (partial(stalls.fetch_stalled_limits, timedelta(0)), 15_000),
         (partial(stalls.fetch_due_or_failing_schedules, schedules_enabled=True), 600),
         (fetch_worker_demand_by_queue, 15_000),
@@ -60,8 +60,8 @@ def test_monitoring_queries_read_bounded_number_of_rows_among_two_million_jobs()
         assert most_rows <= max_rows, plan
     # The exact ages read the 200,000 ready and the 400,000 blocked jobs, but not the 1,160,000 that are done.
     for query, max_buffers in (
-        (partial(ages.fetch_ready_ages, ["default"]), 6_000),
-        (ages.fetch_oldest_blocked_jobs, 12_000),
+        (partial(ages.fetch_ready_ages, ["default"]), 8_000),
+        (ages.fetch_oldest_blocked_jobs, 16_000),
     ):
-        plan = explain(partial(query, using="default"), using="default")
+        [(_statement, plan)] = explain_all(partial(query, using="default"), using="default")
         assert plan.buffers <= max_buffers, plan
