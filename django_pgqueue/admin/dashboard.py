@@ -22,6 +22,7 @@ from ..db.routing import format_command, get_queue_database
 from ..formatting import attach_units, format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
+from ..monitoring.ages import format_age
 from ..monitoring.counts import CappedCount
 from ..monitoring.failures import FailureGroup
 from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
@@ -35,6 +36,7 @@ from .base import ReadOnlyAdmin
 from .charts import CHART_PERIODS, build_charts
 from .databases import add_database_to_url, get_page_database, select_page_database
 from .display import admin_url
+from .jobs.job_list import build_oldest_waiting_url
 from .tasks import build_top_tasks_context
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
@@ -188,9 +190,11 @@ def _build_longest_wait_card(data: Overview) -> SummaryCard:
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
     return SummaryCard(
         label=_("Oldest wait"),
-        value=format_duration(age),
+        value=format_age(
+            age, is_partial=data.is_age_partial if is_nothing_due else queue.status.is_age_partial
+        ),
         note=(_("blocked in queue %(queue)s") if is_nothing_due else note) % {"queue": queue.name},
-        url=admin_url("job_changelist", queue=queue.name),
+        url=build_oldest_waiting_url(queue.name, blocked=is_nothing_due),
         severity="warning" if queue.health in health.UNHEALTHY_STATUSES else "",
     )
 
@@ -242,13 +246,15 @@ def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str
             expired = any(queue.name == problem.subject and queue.status.expired for queue in data.queues)
             state = "expired" if expired else "ready"
             return admin_url("job_changelist", queue=problem.subject, state=state), _("View jobs")
-        case QueueHealth.UNSERVED | QueueHealth.BEHIND:
+        case QueueHealth.BEHIND:
+            return build_oldest_waiting_url(problem.subject), _("View jobs")
+        case QueueHealth.UNSERVED:
             return admin_url("job_changelist", queue=problem.subject), _("View jobs")
         case health.STALLED_LIMIT:
             return admin_url("job_changelist", state="blocked"), _("View jobs")
         case health.NO_WORKER:
             return admin_url("worker_changelist"), _("View workers")
-        case health.TOO_MANY_QUEUES:
+        case health.TOO_MANY_QUEUES | QueueHealth.PAUSED:
             return admin_url("queue_changelist"), _("View queues")
         case health.FAILURES:
             return admin_url("failure_groups", task=problem.subject), _("View failures")

@@ -246,7 +246,7 @@ def age(job: JobRow) -> str:
     """Show how long the job has been waiting or running, or how long ago it finished."""
     since: datetime | None
     if job.state in WAITING_STATES:
-        since, phrase = job.run_after, _("waiting %(age)s")
+        since, phrase = max(job.enqueued_at, job.run_after), _("waiting %(age)s")
         if since and since > job.clock:
             phrase = _("due in %(age)s")
     elif job.state == State.RUNNING:

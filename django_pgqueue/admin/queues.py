@@ -25,7 +25,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
-from ..formatting import clamp_datetime_for_display, format_duration, format_number, format_timings
+from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
 from ..monitoring.health import QueueHealth, QueueOverview
@@ -106,10 +106,10 @@ COUNT_COLUMNS = [
 
 def _build_statistics(queue: QueueOverview) -> list[tuple[str, str]]:
     """Return the details that the dashboard's table of queues also shows."""
-    hour, age = queue.hour, queue.status.oldest_due_age
+    hour, age = queue.hour, queue.status.oldest_due_age_label
     details = [(_("Workers"), format_number(len(queue.served_by)))]
-    if age is not None:
-        details.append((_("Oldest wait"), format_duration(age)))
+    if age:
+        details.append((_("Oldest wait"), age))
     for label, timings in (
         (_("Mean wait"), format_timings(hour.wait_mean, hour.wait_p50, hour.wait_p95)),
         (_("Mean run time"), format_timings(hour.run_mean, hour.run_p50, hour.run_p95)),

@@ -49,7 +49,7 @@ class Thresholds:
         behind_after: How long a job can be due before its queue is `behind`, or before an `unserved` queue
             becomes critical. A queue is `stuck` if a lease has been expired for this long.
         stuck_after: A queue is `stuck` if a job has been due for this long and no job was claimed in that
-            time, although a worker has free slots.
+            time, although a worker has free slots. A paused queue causes a warning if a job has been due this long.
         long_running_after: How long a job can run without reporting progress before it causes a warning.
         stalled_limit_after: How long a job can wait for a concurrency limit without a warning, if the same jobs
             occupy the limit throughout that time and report no progress.

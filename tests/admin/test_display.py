@@ -29,7 +29,7 @@ def now(monkeypatch: pytest.MonkeyPatch) -> datetime:
 
 @pytest.mark.essential
 def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob, now: datetime) -> None:
-    waiting = make_job("ready", run_after=now - timedelta(minutes=5))
+    waiting = make_job("ready", enqueued_at=now - timedelta(minutes=5), run_after=now - timedelta(days=1))
     due = make_job("scheduled", run_after=now + timedelta(hours=2, seconds=29))
     running = make_job("running", last_attempted_at=now - timedelta(seconds=70))
     ended = make_job("done", finished_at=now - timedelta(days=2, hours=3))

@@ -140,3 +140,11 @@ def test_group_link_keeps_the_filters_or_says_which_it_drops(
     path, _mark, query = find_link(response, "Group by cause").partition("?")
     assert (path, QueryDict(query)) == (GROUPS, QueryDict(expected))
     assert "".join(re.findall(r"ignore these filters: (.*?)\.", get_page_text(response))) == ignored
+
+
+def test_oldest_wait_card_leads_to_the_oldest_job(superuser_client: Client, make_job: MakeJob) -> None:
+    jobs = [make_job(**waiting_for(hours)) for hours in (2, 1)]
+    make_job("done")
+    cards = superuser_client.get("/admin/django_pgqueue/").context["dashboard"]["figures"]
+    (url,) = (card.url for card in cards if card.label == "Oldest wait")
+    assert get_rows(superuser_client, url) == jobs
