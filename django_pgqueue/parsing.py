@@ -1,4 +1,4 @@
-"""Parse the durations, times and time zones that people type, for the commands, the admin and schedules.
+"""Parse the durations, rates, times and time zones that people type, for the commands, the admin and schedules.
 
 Each function raises a ValueError whose message names the cause. Settings files import this module through `Cron`.
 """
@@ -13,6 +13,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django.utils import dateparse
 
+from .constants import RATE_COUNT, RATE_PER
+
 _UNITS = {
     name: timedelta(**{unit: 1})
     for unit, short_names in {
@@ -25,6 +27,7 @@ _UNITS = {
     for name in (unit, unit.removesuffix("s"), *short_names)
 }
 _DURATION_TERM = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?) *([A-Za-z]*) *")
+_RATE = re.compile(r"([0-9]{1,13}(?:\.[0-9]{1,12})?)(?: ?(?:/|per ) ?(.+))?", re.IGNORECASE)
 # Python's own parser reads "10.30" as a fraction, "10-15" as a UTC offset, and any character as the separator.
 _DATETIME = re.compile(
     r"[\dW-]{7,10}(?:[T ]\d\d?(?::?\d\d(?::?\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?\d\d)?)?|Z)?)?", re.ASCII
@@ -50,6 +53,24 @@ def parse_duration(text: str) -> timedelta:
         except OverflowError:
             raise ValueError("it is too long") from None
     return duration
+
+
+def parse_rate(text: str) -> float:
+    """Parse a rate such as "100/m", "5/10s" or "3 per hour" into starts per second. A bare number is per second."""
+    if not (match := _RATE.fullmatch(" ".join(text.split()))):
+        raise ValueError("it is not a number, a slash and a period")
+    count, period = float(match[1]), match[2] or "s"
+    if not count:
+        raise ValueError("it must be more than zero")
+    per = parse_duration(period if period[0].isdigit() else f"1{period}")
+    if not RATE_PER.contains(per):
+        raise ValueError(f"the period must be from one millisecond to {RATE_PER.maximum.days} days")
+    rate = count / per.total_seconds()
+    if rate < RATE_COUNT.minimum / RATE_PER.maximum.total_seconds():
+        raise ValueError(f"it must be at least {RATE_COUNT.minimum}/{RATE_PER.maximum.days}d")
+    if rate > (maximum := RATE_COUNT.maximum / RATE_PER.minimum.total_seconds()):
+        raise ValueError(f"it must be at most {maximum:.0f}/s")
+    return rate
 
 
 def parse_datetime(text: str) -> datetime:

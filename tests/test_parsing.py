@@ -6,7 +6,8 @@ import pytest
 
 from django_pgqueue.constants import LEASE
 from django_pgqueue.management.base import parse_seconds
-from django_pgqueue.parsing import parse_datetime, parse_duration, parse_time_zone
+from django_pgqueue.monitoring.limits import format_rate
+from django_pgqueue.parsing import parse_datetime, parse_duration, parse_rate, parse_time_zone
 
 
 @pytest.mark.parametrize(
@@ -79,3 +80,37 @@ def test_time_zone_is_found_in_any_case(name):
 def test_unknown_time_zone_names_the_nearest(typed, nearest):
     with pytest.raises(ValueError, match=f"Did you mean '{nearest}'"):
         parse_time_zone(typed)
+
+
+@pytest.mark.parametrize(
+    ("text", "rate"),
+    [
+        ("100/m", 100 / 60),
+        (" 3 per Hour", 3 / 3600),
+        ("5 / 10s", 0.5),
+        ("1.5/s", 1.5),
+        ("500", 500),
+        ("1/7d", 1 / 604800),
+    ],
+)
+def test_rate_is_parsed_and_survives_formatting(text: str, rate: float) -> None:
+    assert parse_rate(text) == parse_rate(format_rate(rate)) == rate
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("0/m", "more than zero"),
+        ("-1", "not a number"),
+        ("1,000/m", "not a number"),
+        ("5/M", "months"),
+        ("5/month", "not one of the units"),
+        ("5/0s", "the period must be"),
+        ("5/10", "no unit"),
+        ("0.0001/d", "at least 1/3650d"),
+        ("9999999999999", "at most"),
+    ],
+)
+def test_invalid_rate_names_the_cause(text: str, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
+        parse_rate(text)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django import forms
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
+from django.core.exceptions import ValidationError
 from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
@@ -14,15 +15,16 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..conf import get_health_thresholds
-from ..constants import BURST, LIMIT_CONCURRENCY, RATE_COUNT, RATE_PER, State
+from ..constants import BURST, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
-from ..monitoring.limits import fetch_limit_settings, format_limit_rule, limit_status
+from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
 from ..monitoring.stalls import fetch_stalled_limits
 from ..operations.limits import save_limit_overrides
+from ..parsing import parse_rate
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
 from .base import ChangeTrackingModelForm
@@ -100,7 +102,7 @@ def overridden_by(limit: LimitRow) -> str:
     if limit.set_at is None:
         return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": format_duration(limit.clock - limit.set_at)}
-    actor = limit.set_by if limit.has_overrides else _("cleared by %(name)s") % {"name": limit.set_by}
+    actor = limit.set_by if limit.is_overridden else _("cleared by %(name)s") % {"name": limit.set_by}
     return format_html("{} {}", actor, display.render_time_element(limit.set_at, ago))
 
 
@@ -130,6 +132,32 @@ class HasOverrideFilter(ChoiceFilter):
         )
 
 
+class RateField(forms.Field):
+    """A rate that is typed and shown as text such as "100/m". Its value is the number of starts per second."""
+
+    def prepare_value(self, value: Any) -> Any:
+        """Format a stored rate, and leave typed text as it is."""
+        return format_rate(value) if isinstance(value, float | int) else value
+
+    def to_python(self, value: Any) -> float | None:
+        """Parse the text, which may be blank."""
+        if not (text := str(value or "").strip()):
+            return None
+        try:
+            return parse_rate(text)
+        except ValueError as error:
+            message = _("Enter a rate such as 100/m: %(reason)s. To stop all jobs, set the concurrency to 0.")
+            raise ValidationError(message % {"reason": error}) from None
+
+
+class BurstField(forms.FloatField):
+    """A burst, which is stored as a float but is normally an integer."""
+
+    def prepare_value(self, value: Any) -> Any:
+        """Show 5 instead of 5.0."""
+        return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
 class LimitOverrideForm(ChangeTrackingModelForm):
     """The form for manually overriding a concurrency or rate limit. Blank fields keep the values set in code."""
 
@@ -143,23 +171,34 @@ class LimitOverrideForm(ChangeTrackingModelForm):
             "Leave blank to use the task's value."
         ),
     )
-    rate_override = forms.FloatField(
-        label=gettext_lazy("Starts per second"),
-        min_value=RATE_COUNT.minimum / RATE_PER.maximum.total_seconds(),
-        max_value=RATE_COUNT.maximum / RATE_PER.minimum.total_seconds(),
+    rate_override = RateField(
+        label=gettext_lazy("Rate"),
         required=False,
-        help_text=gettext_lazy("For 100 jobs per minute, enter 1.6667. Leave blank to use the task's value."),
+        help_text=gettext_lazy(
+            "The number of job starts per period, such as 100/m, 5/s, 20/h or 3/10m. A number alone is per second. "
+            "Leave blank to use the task's value."
+        ),
     )
-    burst_override = forms.FloatField(
+    burst_override = BurstField(
         label=gettext_lazy("Burst"),
         min_value=BURST.minimum,
         max_value=BURST.maximum,
         required=False,
         help_text=gettext_lazy(
-            "The number of jobs that can start in a single burst. Leave blank to calculate it from the rate "
-            "above or, if that is also blank, to use the task's value."
+            "The number of jobs that can start in a single burst. Leave blank to use the task's value, or more if "
+            "the rate above needs it."
         ),
     )
+
+    def clean(self) -> dict[str, Any]:
+        """Clear a burst that only the previous rate needed. `set_limit()` stores the default burst of its `Rate`."""
+        cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
+        rate, burst = self.instance.rate_override, self.instance.burst_override
+        is_default = rate and burst != 1 and burst == get_default_rate_limit_burst(rate)
+        if is_default and "rate_override" in self.changed_data and "burst_override" not in self.changed_data:
+            cleaned_data["burst_override"] = None
+            self.changed_data.append("burst_override")
+        return cleaned_data
 
 
 class LimitChangeList(BoundedChangeList):
@@ -232,14 +271,7 @@ class LimitAdmin(StatusPageAdmin):
         self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
     ) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
-        changes = {name: form.cleaned_data[name] for name in form.changed_data}
-        if (
-            changes.keys() & {"rate_override", "burst_override"}
-            and obj.rate_override
-            and not obj.burst_override
-        ):
-            changes["burst_override"] = get_default_rate_limit_burst(obj.rate_override)
-        if changes:
+        if changes := {name: form.cleaned_data[name] for name in form.changed_data}:
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
@@ -252,6 +284,9 @@ def _attach_status_to_limits(limits: list[LimitRow]) -> list[LimitRow]:
     stalls = {stall.key: stall for stall in stalled}
     for limit, status in zip(limits, counted or fetch_limit_settings(keys, using=using), strict=True):
         limit.status, limit.stall = status, stalls.get(limit.key)
+        limit.is_overridden = (
+            limit.has_overrides
+        )  # Decide this now, because an invalid form changes the instance.
         limit.active = CappedCount(status.active if counted else None)
         limit.blocked = CappedCount(status.blocked if counted else None)
     return limits

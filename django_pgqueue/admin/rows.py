@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         """A limit from `_attach_status_to_limits()`."""
 
         status: LimitStatus
+        is_overridden: bool
         stall: StalledConcurrencyLimit | None
         active: CappedCount
         blocked: CappedCount

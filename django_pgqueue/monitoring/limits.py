@@ -71,16 +71,20 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def format_rate(rate: float) -> str:
-    """Format a rate limit, given in job starts per second, as text such as "100/m".
+    """Format a rate limit, given in job starts per second, as text such as "100/m", which `parse_rate()` accepts.
 
     Prefer the shortest time unit (second, minute, hour or day) for which the count is an integer.
     """
     for unit, seconds in _RATE_UNITS.items():
         count = rate * seconds
-        if round(count) >= 1 and abs(count - round(count)) < 1e-6 * count:
+        if round(count) >= 1 and abs(count - round(count)) < 1e-9 * count:
             return f"{round(count)}/{unit}"
+    days = 1 / (rate * _RATE_UNITS["d"])
+    if abs(days - round(days)) < 1e-9 * days:
+        return f"1/{round(days)}d"
     unit = next((unit for unit, seconds in _RATE_UNITS.items() if rate * seconds >= 1), "d")
-    return f"{rate * _RATE_UNITS[unit]:.3g}/{unit}"
+    count = rate * _RATE_UNITS[unit]
+    return f"{count:.3g}/{unit}" if count < 100 else f"{count:.0f}/{unit}"
 
 
 # Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL

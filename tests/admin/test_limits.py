@@ -167,11 +167,51 @@ def test_job_counts_shown_for_a_limit_are_exact(superuser_client: Client, blocke
     assert "1/d" in get_page_text(superuser_client.get(LIMITS))
 
 
+def save_overrides(client: Client, **changes: str) -> str:
+    """Edit the form as a browser would, and return the limit that applies afterwards."""
+    assert client.post(PAGE, {**get_form_data(client.get(PAGE)), **changes}).status_code == 302
+    return operations.limit_status([KEY])[0].rule.removeprefix("concurrency 2, ")
+
+
 @pytest.mark.parametrize(
-    ("rate", "burst", "saved_burst"), [("1000", "", 50), ("0.000001", "", 1), ("1000", "3", 3)]
+    ("rate", "burst", "effective_burst"), [("1000", "", 50), ("0.000001", "", 5), ("1000", "3", 3)]
 )
-def test_form_calculates_blank_burst_from_overridden_rate(
-    superuser_client: Client, blocked_job: Job, rate: str, burst: str, saved_burst: int
+def test_blank_burst_is_the_declared_one_unless_the_rate_needs_more(
+    superuser_client: Client, blocked_job: Job, rate: str, burst: str, effective_burst: int
 ) -> None:
-    superuser_client.post(PAGE, {"rate_override": rate, "burst_override": burst})
-    assert LimitState.objects.get().burst_override == saved_burst
+    save_overrides(superuser_client, rate_override=rate, burst_override=burst)
+    assert operations.limit_status([KEY])[0].burst == effective_burst
+
+
+@pytest.mark.parametrize("is_from_python", [False, True])
+@pytest.mark.parametrize(("rate", "rule"), [("6/m", "6/m, burst 5"), ("", "100/m, burst 5")])
+def test_burst_of_a_fast_rate_ends_with_that_rate(
+    superuser_client: Client, blocked_job: Job, is_from_python: bool, rate: str, rule: str
+) -> None:
+    if is_from_python:
+        operations.set_limit(KEY, rate=Rate(500))
+    else:
+        assert save_overrides(superuser_client, rate_override="500") == "500/s, burst 25"
+    assert save_overrides(superuser_client, rate_override=rate) == rule
+
+
+def test_slower_rate_keeps_a_typed_burst_but_not_the_declared_default(superuser_client: Client) -> None:
+    LimitState.objects.create(key=KEY, rate=500, burst=25)
+    assert save_overrides(superuser_client, rate_override="6/m") == "6/m"
+    save_overrides(superuser_client, burst_override="7")
+    assert save_overrides(superuser_client, rate_override="3/m") == "3/m, burst 7"
+
+
+def test_rate_is_shown_as_typed_and_saved_only_if_edited(superuser_client: Client, blocked_job: Job) -> None:
+    save_overrides(superuser_client, rate_override="100/m")
+    assert get_form_data(superuser_client.get(PAGE))["rate_override"] == "100/m"
+    LimitState.objects.update(rate_override=1.6667)
+    assert save_overrides(superuser_client, burst_override="2") == "1.67/s, burst 2"
+    assert LimitState.objects.get().rate_override == 1.6667
+
+
+def test_invalid_form_still_says_who_cleared_the_override(superuser_client: Client, blocked_job: Job) -> None:
+    operations.set_limit(KEY, concurrency=3)
+    operations.clear_limit(KEY, by="anna")
+    text = get_page_text(superuser_client.post(PAGE, {"concurrency_override": "1", "rate_override": "0"}))
+    assert "cleared by anna" in text and "must be more than zero" in text
