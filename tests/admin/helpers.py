@@ -65,3 +65,8 @@ def get_form_errors(response: Any) -> dict[str, list[str]]:
         name: [str(each) for each in found]
         for name, found in response.context["adminform"].form.errors.items()
     }
+
+
+def get_messages(response: Any) -> list[str]:
+    """Return the messages that the page shows."""
+    return [each.message for each in response.context["messages"]]

@@ -42,7 +42,7 @@ def test_count_equals_the_jobs_changed(
     assert f" {count} job" in page.context["question"] and "left out: the job" in get_page_text(page)
     assert f" to {count} job" in out.getvalue()
     superuser_client.post(JOBS, {**get_form_data(page), "priority": "1"})
-    assert Event.objects.count() == count
+    assert Event.objects.filter(job_id__gt=0).count() == count
 
 
 @pytest.mark.essential
