@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias, TypeGuard, cast
 
@@ -36,6 +36,8 @@ class OperationResult:
             iterable or a queryset.
         prerequisite: The ID of the earlier workflow step that prevented a retry. `None` for an iterable or a
             queryset.
+        later_steps: The IDs of the workflow steps that were cancelled or retried because of the changed jobs.
+            `changed` does not count them. The steps after a running job are cancelled when that job stops.
     """
 
     message: str
@@ -44,6 +46,7 @@ class OperationResult:
     state: str = ""
     holder: int | None = None
     prerequisite: int | None = None
+    later_steps: frozenset[int] = field(default=frozenset(), compare=False, repr=False)
 
     @property
     def changed(self) -> int:
@@ -54,6 +57,8 @@ class OperationResult:
         return bool(self.outcomes)
 
     def __str__(self) -> str:
+        if count := len(self.later_steps):
+            return f"{self.message}; this also changes {count:,} later step{'' if count == 1 else 's'}"
         other_id = self.holder or self.prerequisite
         return self.message if other_id is None else f"{self.message}: job {other_id}"
 
@@ -127,7 +132,22 @@ def format_job_ids(ids: Iterable[int]) -> str:
     return ", ".join(names[:MAX_REASONS] + ["…"] * (len(names) > MAX_REASONS))
 
 
-def summarize_operation_results(results: Iterable[OperationResult]) -> OperationResult:
+def attach_later_steps(results: dict[int, OperationResult], step_ids: Collection[int]) -> None:
+    """Record the later steps of one transaction on its first changed job, because jobs can share their steps."""
+    if step_ids:
+        job_id = next(job_id for job_id, result in results.items() if result.changed)
+        results[job_id] = replace(results[job_id], later_steps=frozenset(step_ids))
+
+
+def collect_later_steps(step_ids: set[int], batch: Mapping[int, OperationResult]) -> None:
+    """Add a batch's later steps to those of the earlier batches, without the jobs that the batch itself has changed."""
+    step_ids.update(*(result.later_steps for result in batch.values()))
+    step_ids.difference_update(job_id for job_id, result in batch.items() if result.changed)
+
+
+def summarize_operation_results(
+    results: Iterable[OperationResult], later_steps: Collection[int] = ()
+) -> OperationResult:
     """Combine the results of single jobs into one result, which counts the changed and the skipped jobs."""
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
@@ -143,7 +163,10 @@ def summarize_operation_results(results: Iterable[OperationResult]) -> Operation
         skipped[f"{message}: job {format_job_ids(ids)}"] = len(ids)
     reasons = limit_reasons(skipped)
     return OperationResult(
-        message=_format_summary(outcomes, reasons), outcomes=dict(outcomes.most_common()), skipped=reasons
+        message=_format_summary(outcomes, reasons),
+        outcomes=dict(outcomes.most_common()),
+        skipped=reasons,
+        later_steps=frozenset(later_steps),
     )
 
 

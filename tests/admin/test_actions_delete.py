@@ -96,7 +96,7 @@ def test_confirmation_mentions_dependents(superuser_client: Client) -> None:
     first, _ = chain(echo.s("a"), echo.s("b")).enqueue()
     data = {"action": "delete_selected", "_selected_action": first.id}
     for page in (superuser_client.get(f"{JOBS}{first.id}/delete/"), superuser_client.post(JOBS, data)):
-        assert "Dependent jobs that are still waiting will be cancelled" in page.text
+        assert "1 later step will also be cancelled." in page.text
 
 
 def test_deletion_in_a_popup_closes_the_popup(superuser_client: Client, make_job: MakeJob) -> None:
