@@ -8,6 +8,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from django import forms
+from django.contrib import messages
 from django.contrib.admin import AdminSite
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IS_POPUP_VAR
@@ -16,22 +17,25 @@ from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.utils.functional import Promise
+from django.utils.functional import Promise, cached_property
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import FINISHED_STATES, MAX_QUEUE_NAME, PRIORITY
+from ..conf import get_allowed_queues
+from ..constants import ALL_QUEUES, FINISHED_STATES, MAX_QUEUE_NAME, PRIORITY, WAITING_STATES
 from ..db.routing import get_queue_database
 from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
+from ..monitoring.overview import fetch_queue_overviews
 from ..operations import queue_has_worker
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
 from . import display
 from .arguments import format_listed_arguments
-from .base import ReadOnlyAdmin
+from .base import ReadOnlyAdmin, describe_change
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
@@ -45,12 +49,13 @@ MAX_SAMPLE_CHARS = 200
 
 
 class MoveJobsForm(forms.Form):
-    """The form for moving jobs to another queue or priority."""
+    """The form for moving jobs to another queue or priority. It shows the current values of `job_ids`."""
 
     queue = forms.CharField(
         label=gettext_lazy("Queue"),
         required=False,
         max_length=MAX_QUEUE_NAME,
+        widget=forms.TextInput({"list": "pgqueue-queues", "autocomplete": "off"}),
         help_text=gettext_lazy("Leave blank to keep the current value."),
     )
     priority = forms.IntegerField(
@@ -60,6 +65,25 @@ class MoveJobsForm(forms.Form):
         max_value=PRIORITY.maximum,
         help_text=gettext_lazy("From -100 to 100; higher runs first. Leave blank to keep the current value."),
     )
+
+    def __init__(self, data: Any, *, job_ids: Sequence[int]) -> None:
+        super().__init__(data)
+        jobs = Job.objects.using(get_queue_database()).filter(pk__in=job_ids, state__in=WAITING_STATES)
+        for name, field in self.fields.items():
+            values = jobs.order_by(name).values_list(name, flat=True).distinct()[: MAX_COUNT_ROWS + 1]
+            texts = [str(value) if place < MAX_COUNT_ROWS else "…" for place, value in enumerate(values)]
+            current = _("Currently: %(values)s.") % {"values": ", ".join(texts)}
+            field.help_text = format_html(
+                "{} {}", current, field.help_text
+            )  # Django does not escape a help text.
+
+    @cached_property
+    def queue_names(self) -> list[str]:
+        """The queues to suggest: those in the settings or, if any name is allowed, those in use."""
+        names = get_allowed_queues() or fetch_queue_overviews(using=get_queue_database()).keys() - {
+            ALL_QUEUES
+        }
+        return sorted(names)
 
     def clean(self) -> dict[str, Any]:
         """Require a queue or a priority, and validate the queue name as `enqueue()` does."""
@@ -76,6 +100,15 @@ class MoveJobsForm(forms.Form):
         return validate_and_build_move_operation(
             self.cleaned_data["queue"] or None, self.cleaned_data["priority"]
         )
+
+    def describe_move(self) -> str:
+        """Return the entry for the admin history of each moved job."""
+        changes = [
+            describe_change(field.label, self.cleaned_data[name])
+            for name, field in self.fields.items()
+            if self.cleaned_data[name] not in field.empty_values
+        ]
+        return " ".join(changes)
 
     def get_warning_message(self) -> str:
         """Return a warning if no worker serves the target queue, and an empty string otherwise."""
@@ -125,16 +158,27 @@ def encode_listed_jobs(jobs: Iterable[Job]) -> str:
     return encode_jobs(listed, LISTED_JOBS_FIELD)
 
 
-def filter_confirmed_rows(request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-    """Leave out the rows that "Select all" matches now, but that the confirmation page did not count."""
-    if CONFIRMED_ROWS_FIELD not in request.POST:
-        return queryset
-    try:
-        return queryset.filter(
-            pk__in=signing.loads(request.POST[CONFIRMED_ROWS_FIELD], salt=CONFIRMED_ROWS_FIELD)
+def select_rows(request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
+    """Return the workers or schedules for an action, and show a warning if some of the selected ones have gone.
+
+    Rows that "Select all" matches now, but that the confirmation page did not count, are left out.
+    """
+    selected = [] if is_select_all_requested(request) else request.POST.getlist(ACTION_CHECKBOX_NAME)
+    if CONFIRMED_ROWS_FIELD in request.POST:
+        try:
+            selected = signing.loads(request.POST[CONFIRMED_ROWS_FIELD], salt=CONFIRMED_ROWS_FIELD)
+        except signing.BadSignature:
+            return []
+        queryset = queryset.filter(pk__in=selected)
+    rows = list(queryset)
+    if (missing := len(set(selected)) - len(rows)) > 0:
+        text = ngettext(
+            "%(count)s selected row was left out, because it is no longer in the list.",
+            "%(count)s selected rows were left out, because they are no longer in the list.",
+            missing,
         )
-    except signing.BadSignature:
-        return queryset.none()
+        messages.warning(request, text % {"count": format_number(missing)})
+    return rows
 
 
 def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:

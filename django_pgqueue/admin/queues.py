@@ -15,7 +15,7 @@ from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Exists, Model, OuterRef, Q, QuerySet
-from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
 from django.utils import timezone
 from django.utils.html import format_html
@@ -29,6 +29,7 @@ from ..formatting import clamp_datetime_for_display, format_duration, format_num
 from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
 from ..monitoring.health import QueueHealth, QueueOverview
+from ..monitoring.history import format_timestamp
 from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
 from ..monitoring.queues import QueueStatus, format_job_count
 from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
@@ -190,7 +191,9 @@ class QueueForm(ChangeTrackingModelForm):
         The stored time is ignored, so that clearing the checkbox is enough to resume the queue.
         """
         cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
-        is_new = cleaned_data.get("resume_at") != self["resume_at"].initial
+        is_new = (
+            "resume_at" in self.changed_data and cleaned_data.get("resume_at") != self["resume_at"].initial
+        )
         if is_new and cleaned_data.get("resume_at") and not cleaned_data.get("is_paused"):
             self.add_error("resume_at", _("Select “Paused” to set a resume time."))
         elif cleaned_data.get("is_paused") and (resume_at := cleaned_data.get("resume_at")):
@@ -198,6 +201,10 @@ class QueueForm(ChangeTrackingModelForm):
             if is_saved and resume_at <= timezone.now():
                 self.add_error("resume_at", _("This time has passed. Enter a later time, or leave it blank."))
         return cleaned_data
+
+    def describe_changes(self) -> str:
+        """Leave out the pause, which `QueueAdmin.report_pause()` records as it does for the list's actions."""
+        return self.describe_field_change("concurrency") if "concurrency" in self.changed_data else ""
 
 
 class QueueChangeList(BoundedChangeList):
@@ -262,6 +269,7 @@ class QueueAdmin(StatusPageAdmin):
             badge=_render_health_badge(obj.overview),
             summary=[_get_health_reason(obj.overview)],
             buttons=[button] if self.has_change_permission(request, obj) else [],
+            buttons_submit_form=True,
         )
         if obj.name == ALL_QUEUES:
             return page
@@ -288,26 +296,38 @@ class QueueAdmin(StatusPageAdmin):
         return [*views, *super().get_urls()]
 
     def pause_view(self, request: HttpRequest, queue_id: str, *, is_paused: bool) -> HttpResponse:
-        """Handle the POST request from the "Pause" or "Resume" button on a queue's page."""
-        if request.method != "POST":
-            return HttpResponseNotAllowed(["POST"])
+        """Handle the "Pause" or "Resume" button, which also saves what the user has typed in the queue's form."""
         name = unquote(queue_id)
-        if not self.has_change_permission(request, self.get_object(request, name)):
-            raise PermissionDenied
-        self.set_paused(request, [name], is_paused=is_paused)
         url = display.admin_url("queue_change", name)
+        if request.method != "POST":
+            return self.redirect_without_acting(request, url)
+        queue = self.get_object(request, name)
+        if not self.has_change_permission(request, queue):
+            raise PermissionDenied
+        if queue is None or "resume_at_0" not in request.POST:
+            self.set_paused(request, [name], is_paused=is_paused)
+        else:
+            data = request.POST.copy()
+            data["is_paused"], data["initial-is_paused"] = str(is_paused), str(not is_paused)
+            request.POST = data  # type: ignore[assignment]
+            form = self.get_form(request, queue, change=True)(data, instance=queue)
+            if not form.is_valid():
+                return self.changeform_view(request, queue_id, form_url=url.partition("?")[0])
+            assert isinstance(form, QueueForm)
+            self.save_model(request, queue, form, change=True)
+            self.log_change(request, queue, form.describe_changes())
         if self.get_object(request, name) is None:  # A queue that existed only as a pause has no page now.
             url = display.admin_url("queue_changelist")
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
 
-    def save_model(self, request: HttpRequest, obj: Queue, form: QueueForm, change: bool) -> None:
+    def save_model(self, request: HttpRequest, obj: QueueRow, form: QueueForm, change: bool) -> None:
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""
-        cleaned_data = form.cleaned_data
-        if {"is_paused", "resume_at"} & {*form.changed_data}:
-            if cleaned_data["is_paused"]:
-                pause_queue(obj.name, until=cleaned_data["resume_at"], by=request.user.get_username())
-            else:
-                resume_queue(obj.name)
+        cleaned_data, status = form.cleaned_data, obj.overview.status
+        if cleaned_data["is_paused"] and "resume_at" in form.changed_data:
+            paused = pause_queue(obj.name, until=cleaned_data["resume_at"], by=request.user.get_username())
+            self.report_pause(request, status, paused)
+        elif "is_paused" in form.changed_data:
+            self.change_pause(request, status, is_paused=cleaned_data["is_paused"])
         if "concurrency" in form.changed_data:
             set_queue_concurrency(obj.name, cleaned_data["concurrency"])
 
@@ -320,23 +340,38 @@ class QueueAdmin(StatusPageAdmin):
                 self.message_user(request, text % {"name": display.truncate(name, 100)}, messages.ERROR)
                 continue
             try:
-                status = (
-                    pause_queue(name, by=request.user.get_username()) if is_paused else resume_queue(name)
-                )
+                self.change_pause(request, queues[name].status, is_paused=is_paused)
             except ValueError as error:
                 self.message_user(request, str(error), messages.ERROR)
-            else:
-                self.log_and_report_queue_change(request, status, _("Paused") if is_paused else _("Resumed"))
 
-    def log_and_report_queue_change(self, request: HttpRequest, queue: QueueStatus, label: str) -> None:
-        """Record a change in the queue's admin history and show a message to the user."""
-        self.log_change(request, Queue(name=queue.name), label)
-        message = f"{label}: {queue_display_name(queue)}."
-        if queue.are_all_paused and not queue.has_pause:
-            self.message_user(
-                request,
-                _("%(message)s The pause on all queues still applies.") % {"message": message},
-                messages.WARNING,
-            )
+    def change_pause(self, request: HttpRequest, queue: QueueStatus, *, is_paused: bool) -> None:
+        """Pause or resume a queue and report the result. A queue that is already paused keeps its resume time."""
+        after = queue
+        if is_paused and not queue.has_pause:
+            after = pause_queue(queue.name, by=request.user.get_username())
+        elif not is_paused and queue.paused_at:
+            after = resume_queue(queue.name)
+        self.report_pause(request, queue, after)
+
+    def report_pause(self, request: HttpRequest, before: QueueStatus, after: QueueStatus) -> None:
+        """Tell the user whether the queue is paused, and until when. Record a change in the queue's admin history."""
+        is_changed = before.has_pause != after.has_pause or (
+            after.has_pause and before.resume_at != after.resume_at
+        )
+        if not after.has_pause:
+            label = _("Resumed") if is_changed else _("Not paused")
+        elif after.resume_at is None:
+            label = _("Paused") if is_changed else _("Already paused")
         else:
-            self.message_user(request, message)
+            label = _("Paused until %(time)s") if is_changed else _("Already paused until %(time)s")
+            label %= {"time": format_timestamp(after.resume_at)}
+        if is_changed:
+            self.log_change(request, Queue(name=after.name), label)
+        message, level = (
+            f"{label}: {queue_display_name(after)}.",
+            messages.INFO if is_changed else messages.WARNING,
+        )
+        if after.are_all_paused and not after.has_pause:
+            message = _("%(message)s The pause on all queues still applies.") % {"message": message}
+            level = messages.WARNING
+        self.message_user(request, message, level)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from django.http import HttpRequest, HttpResponse
 
 from . import display
-from .base import ReadOnlyAdmin
+from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 
 RowT = TypeVar("RowT")
 
@@ -33,6 +33,7 @@ class StatusPage:
         badge: The object's state, as HTML.
         summary: Sentences that explain the state. The first is emphasized, and empty ones are omitted.
         buttons: The URL and label of each button. A button sends a POST request.
+        buttons_submit_form: Whether the buttons also send the page's form, so that its values are not lost.
         jobs_url: The URL of the object's jobs in the job list. Empty if the user may not view jobs.
         table: A schedule's recent runs.
         details: Labels and values, from `render_details()`.
@@ -42,6 +43,7 @@ class StatusPage:
     badge: str
     summary: Sequence[str]
     buttons: Sequence[tuple[str, str]] = ()
+    buttons_submit_form: bool = False
     jobs_url: str = ""
     table: Table | None = None
     details: Sequence[tuple[str, str]] = ()
@@ -64,6 +66,18 @@ class StatusPageAdmin(ReadOnlyAdmin):
     def build_status_page(self, request: HttpRequest, obj: Any) -> StatusPage:
         """Return the content of the object's page. Subclasses must implement this method."""
         raise NotImplementedError
+
+    def construct_change_message(
+        self, request: HttpRequest, form: Any, formsets: Any, add: bool = False
+    ) -> Any:
+        """Give the new values in the history, instead of only the names of the fields."""
+        if add or formsets or not isinstance(form, ChangeTrackingModelForm):
+            return super().construct_change_message(request, form, formsets, add)
+        return form.describe_changes()
+
+    def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
+        """Add an entry to the history, unless nothing has changed."""
+        return super().log_change(request, obj, message) if message else None
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any

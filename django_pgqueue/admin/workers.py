@@ -10,12 +10,13 @@ from django.contrib import admin
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
-from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from ..constants import SHUTDOWN_TIMEOUT
 from ..db.routing import get_queue_database
 from ..formatting import format_duration, format_number
 from ..models import Worker
@@ -104,22 +105,55 @@ def served_queue_names(worker: WorkerRow) -> str:
 def drain_workers(
     worker_admin: WorkerAdmin, request: HttpRequest, queryset: QuerySet[Any]
 ) -> HttpResponse | None:
-    """Ask the selected workers to shut down gracefully, confirming first if the user chose "Select all"."""
-    ids = list(confirmation.filter_confirmed_rows(request, queryset).values_list("pk", flat=True))
-    if confirmation.is_select_all_requested(request) and not confirmation.is_action_confirmed(request):
-        count = queryset.filter(drain_requested_at=None).count()
-        question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", count)
-        return confirmation.render_confirmation_page(
-            worker_admin,
-            request,
-            ids,
-            title=_("Drain"),
-            question=question % {"count": format_number(count)},
-            action="drain_workers",
-            back_url=request.get_full_path(),
-        )
-    worker_admin.drain_and_report(request, ids)
+    """Ask the selected workers to shut down gracefully, after a confirmation."""
+    workers = confirmation.select_rows(request, queryset)
+    if page := _confirm_drain(
+        worker_admin, request, workers, back_url=request.get_full_path(), action="drain_workers"
+    ):
+        return page
+    worker_admin.drain_and_report(request, [worker.pk for worker in workers])
     return None
+
+
+def _confirm_drain(
+    worker_admin: WorkerAdmin,
+    request: HttpRequest,
+    workers: Sequence[WorkerRow],
+    *,
+    back_url: str,
+    action: str = "",
+) -> HttpResponse | None:
+    """Return the page that says what a drain does, or None if the user has confirmed it or nothing would change."""
+    workers = [worker for worker in workers if worker.drain_requested_at is None]
+    if confirmation.is_action_confirmed(request) or not workers:
+        return None
+    question = ngettext("Drain %(count)s worker?", "Drain %(count)s workers?", len(workers))
+    effect = _(
+        "A drained worker stops claiming jobs, and waits for its running jobs until its shutdown timeout, which is"
+        " %(timeout)s by default. A job that takes longer is stopped and runs again from the beginning, or fails if it"
+        " allows only one attempt."
+    )
+    running = sum(
+        worker.running for worker in workers if build_worker_status(worker).health != WorkerHealth.DEAD
+    )
+    jobs = ngettext(
+        "%(count)s job was running at the last heartbeat.",
+        "%(count)s jobs were running at the last heartbeat.",
+        running,
+    )
+    return confirmation.render_confirmation_page(
+        worker_admin,
+        request,
+        [worker.pk for worker in workers],
+        title=_("Drain"),
+        question=question % {"count": format_number(len(workers))},
+        notes=[
+            effect % {"timeout": format_duration(SHUTDOWN_TIMEOUT.default)},
+            jobs % {"count": format_number(running)},
+        ],
+        action=action,
+        back_url=back_url,
+    )
 
 
 def _describe_drain_request(worker: WorkerRow) -> str:
@@ -204,12 +238,16 @@ class WorkerAdmin(StatusPageAdmin):
         ]
 
     def drain_view(self, request: HttpRequest, worker_id: str) -> HttpResponse:
-        """Handle the POST request from the "Drain" button on a worker's page."""
+        """Handle the request from the "Drain" button on a worker's page."""
+        page_url = display.admin_url("worker_change", unquote(worker_id))
         if request.method != "POST":
-            return HttpResponseNotAllowed(["POST"])
+            return self.redirect_without_acting(request, page_url)
         worker = self.get_object(request, unquote(worker_id))
         if not (self.has_view_permission(request, worker) and self.has_drain_permission(request)):
             raise PermissionDenied
+        back_url = self.with_preserved_filters(request, page_url)
+        if worker and (page := _confirm_drain(self, request, [worker], back_url=back_url)):
+            return page
         self.drain_and_report(request, [unquote(worker_id)])
         return HttpResponseRedirect(
             self.with_preserved_filters(request, display.admin_url("worker_changelist"))
@@ -225,7 +263,8 @@ class WorkerAdmin(StatusPageAdmin):
             except (Worker.DoesNotExist, ValueError):
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
-                self.log_change(request, Worker(pk=worker.id), _("Drain"))
+                if visible.drain_requested_at is None:
+                    self.log_change(request, visible, _("Drain"))
                 ids_by_message[describe_worker_shutdown_request(worker)].append(worker.id)
         for message, worker_ids in ids_by_message.items():
             # Django capitalizes the first letter of each message, so a message must not start with an ID.

@@ -43,6 +43,8 @@ def queue_has_worker(queue: str, /, *, using: str | None = None) -> bool:
 def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -> WorkerStatus:
     """Request a worker's graceful shutdown, as SIGTERM does. The worker reacts at its next heartbeat.
 
+    Jobs that are still running at the worker's shutdown timeout are stopped and released.
+
     Args:
         worker_id: The worker's ID, as listed by `worker_status()`.
         by: The name to record in `Worker.drain_requested_by`.
@@ -74,8 +76,8 @@ def describe_worker_shutdown_request(worker: WorkerStatus) -> str:
             " reclaimed automatically."
         )
     return _(
-        "drain requested. At its next heartbeat, the worker will stop claiming jobs, finish its running jobs and"
-        " exit. A replacement started by a supervisor is not affected."
+        "drain requested. At its next heartbeat, the worker will stop claiming jobs. It exits when its jobs have"
+        " finished, or stops them at its shutdown timeout. A replacement started by a supervisor is not affected."
     )
 
 

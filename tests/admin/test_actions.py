@@ -361,7 +361,7 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
         "No worker is serving queue reports. The jobs will wait until a worker is available.",
     ]
     assert Event.objects.get().note == "queue default -> reports, priority 0 -> 7"
-    assert LogEntry.objects.get().change_message == "Move"
+    assert LogEntry.objects.get().change_message == "Set “Queue” to reports. Set “Priority” to 7."
 
 
 @pytest.mark.slow

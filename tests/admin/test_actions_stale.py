@@ -148,3 +148,27 @@ def test_schedule_that_is_added_before_the_confirmation_is_not_run(superuser_cli
     Schedule.objects.create(name="new", **columns)
     submit(superuser_client, url, page)
     assert Job.objects.count() == 1
+
+
+@pytest.mark.parametrize("action", ["cancel_jobs", "delete_selected"])
+def test_job_that_is_deleted_before_the_confirmation_is_mentioned(
+    superuser_client: Client, make_job: MakeJob, action: str
+) -> None:
+    first, second, third = make_job(), make_job(), make_job()
+    data = {**get_form_data(superuser_client.get(JOBS)), "_selected_action": [first.pk, second.pk, third.pk]}
+    first.delete()
+    page = superuser_client.post(JOBS, {**data, "action": action, "index": "0"})
+    assert "1 other job is left out: the job no longer exists." in get_page_text(page)
+    second.delete()
+    changed, skipped = submit(superuser_client, JOBS, page, _selected_action=third.pk)
+    assert changed.startswith("1 job ") and re.fullmatch("1 job .*: the job no longer exists.", skipped)
+
+
+def test_worker_that_exits_before_the_confirmation_is_mentioned(superuser_client: Client) -> None:
+    url = "/admin/django_pgqueue/worker/"
+    Worker.objects.create(id="old", host="h", pid=1, concurrency=1)
+    page = select_all(superuser_client, url, "drain_workers")
+    Worker.objects.all().delete()
+    assert submit(superuser_client, url, page) == [
+        "1 selected row was left out, because it is no longer in the list."
+    ]

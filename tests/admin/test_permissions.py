@@ -133,8 +133,8 @@ def test_get_requests_do_not_change_jobs(
 ) -> None:
     job = make_job(ACTION_REQUIREMENTS[BUTTON_ACTIONS[button_name]][0])
     before = snapshot()
-    assert superuser_client.get(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
-    assert superuser_client.head(f"{JOBS}{job.pk}/{button_name}/").status_code == 405
+    for request in (superuser_client.get, superuser_client.head):
+        assert request(f"{JOBS}{job.pk}/{button_name}/")["Location"] == f"{JOBS}{job.pk}/change/"
     action = BUTTON_ACTIONS[button_name]
     superuser_client.get(JOBS, {"action": action, "_selected_action": job.pk, "index": 0, "select_across": 1})
     superuser_client.get(f"{JOBS}{job.pk}/delete/", {"post": "yes"})

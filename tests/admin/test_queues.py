@@ -196,3 +196,15 @@ def test_form_resumes_queue_whose_resume_time_has_microseconds(superuser_client:
     del form_data["is_paused"]
     assert superuser_client.post(f"{QUEUES}default/change/", form_data).status_code == 302
     assert not is_paused("default")
+
+
+def test_pausing_again_keeps_the_resume_time_or_says_that_it_is_gone(superuser_client: Client) -> None:
+    end = datetime(2100, 1, 15, tzinfo=UTC)
+    operations.pause_queue("default", until=end)
+    page = superuser_client.post(
+        QUEUES, {"action": "pause_queues", "_selected_action": "default"}, follow=True
+    )
+    assert "Already paused until 2100-01-1" in page.text
+    assert Queue.objects.get().resume_at == end
+    call_command("pgqueue", "queues", "pause", "default", stdout=(out := StringIO()))
+    assert "was paused until 2100-01-1" in out.getvalue()

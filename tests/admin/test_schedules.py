@@ -132,7 +132,7 @@ def test_editing_schedule_resets_next_run_only_if_its_timing_changes(superuser_c
     superuser_client.post(
         get_schedule_url(schedule), build_form_data(superuser_client, get_schedule_url(schedule))
     )
-    assert LogEntry.objects.get().get_change_message() == "No fields changed."
+    assert not LogEntry.objects.exists()
     data = build_form_data(superuser_client, get_schedule_url(schedule), overlap="skip")
     Schedule.objects.update(last_job_id=7, enabled=False, error="the reason")  # after the page was shown
     assert superuser_client.post(get_schedule_url(schedule), data).status_code == 302
@@ -177,9 +177,10 @@ def test_schedule_declared_in_code_is_only_partly_editable(superuser_client: Cli
     found = Schedule.objects.get()
     assert (found.enabled, found.catch_up) == (False, "all")
     assert (found.rule, found.task) == (schedule.rule, schedule.task)
-    assert superuser_client.post(get_schedule_url(schedule, "delete"), {"post": "yes"}).status_code == 403
+    superuser_client.post(get_schedule_url(schedule, "delete"), {"post": "yes"})
     chosen = {"_selected_action": str(schedule.pk), "action": "delete_selected", "post": "yes"}
-    assert superuser_client.post(SCHEDULES, chosen).status_code == 403
+    superuser_client.post(SCHEDULES, chosen)
+    assert Schedule.objects.exists()
     Schedule.objects.update(declared={})  # The schedule is no longer declared in code.
     assert superuser_client.post(get_schedule_url(schedule, "delete"), {"post": "yes"}).status_code == 302
     assert not Schedule.objects.exists()
@@ -190,10 +191,12 @@ def test_schedules_are_disabled_enabled_and_run_from_the_list(superuser_client: 
     create_schedule()
     create_schedule("gone", task=f"{__name__}.gone")
 
-    def post_action(action: str) -> list[str]:
+    def post_action(action: str, **more: str) -> list[str]:
         chosen = [str(each) for each in Schedule.objects.values_list("pk", flat=True)]
         return get_messages(
-            superuser_client.post(SCHEDULES, {"action": action, "_selected_action": chosen}, follow=True)
+            superuser_client.post(
+                SCHEDULES, {"action": action, "_selected_action": chosen, **more}, follow=True
+            )
         )
 
     assert post_action("disable_schedules") == ["Disabled: gone, nightly."]
@@ -201,7 +204,8 @@ def test_schedules_are_disabled_enabled_and_run_from_the_list(superuser_client: 
     assert post_action("enable_schedules") == ["Enabled: gone, nightly."]
     whole = {"action": "run_schedules", "select_across": "1", "_selected_action": "1"}
     assert "Run 2 schedules now?" in superuser_client.post(SCHEDULES, whole).content.decode()
-    error_message, done = post_action("run_schedules")
+    assert post_action("run_schedules") == [] and not Job.objects.exists()
+    error_message, done = post_action("run_schedules", post="yes")
     job = Job.objects.get()
     assert "'gone' cannot enqueue a job" in error_message
     link = f'<a href="/admin/django_pgqueue/job/{job.pk}/change/">{job.pk}</a>'
@@ -236,7 +240,7 @@ def test_run_button_enqueues_job_only_on_post(make_staff_client: Staff) -> None:
         get_schedule_url(schedule, "run")
         not in make_staff_client("view_schedule").get(get_schedule_url(schedule)).content.decode()
     )
-    assert client.get(get_schedule_url(schedule, "run")).status_code == 405
+    assert client.get(get_schedule_url(schedule, "run"))["Location"] == get_schedule_url(schedule)
     assert not Job.objects.exists()
     assert client.post(get_schedule_url(schedule, "run")).status_code == 302
     assert Job.objects.get().headers == {"schedule": "nightly", "scheduled_for": ANY, "manual_run": True}
@@ -310,7 +314,7 @@ def test_redacted_arguments_are_hidden_and_read_only(superuser_client: Client, a
     assert superuser_client.post(url, data).status_code == 302
     stored = Schedule.objects.values_list("task", "arguments", "queue", "rule").get()
     assert stored == (clean.module_path, arguments, "", "0 4 * * *")
-    assert LogEntry.objects.get().get_change_message() == "Changed Rule."
+    assert LogEntry.objects.get().get_change_message() == "Set “Rule” to 0 4 * * *."
 
 
 def test_arguments_are_editable_unless_overridden_redact_hides_them(
@@ -384,3 +388,17 @@ def test_schedule_list_says_how_overdue_the_next_run_is(superuser_client: Client
     create_schedule()
     Schedule.objects.update(next_run_at=datetime.now(UTC) - timedelta(days=3))
     assert "overdue by " in get_page_text(superuser_client.get(SCHEDULES))
+
+
+def test_deleting_a_declared_schedule_gives_the_reason(superuser_client: Client) -> None:
+    declared, manual = create_schedule("declared", declared={"rule": "0 3 * * *"}), create_schedule("manual")
+    reason = "Schedule declared is declared in code, so it cannot be deleted."
+    assert (
+        reason
+        in superuser_client.post(get_schedule_url(declared, "delete"), {"post": "yes"}, follow=True).text
+    )
+    data = {"action": "delete_selected", "_selected_action": [declared.pk, manual.pk]}
+    page = superuser_client.post(SCHEDULES, data)
+    assert reason in page.text and "permission" not in page.text
+    superuser_client.post(SCHEDULES, {**data, "post": "yes"})
+    assert Schedule.objects.get() == declared

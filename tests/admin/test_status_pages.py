@@ -107,7 +107,8 @@ def test_queue_buttons_pause_and_resume_only_known_queues(
     page = f"{BASE}queue/a_2Fb/"
     viewer, operator = make_staff_client("view_queue"), make_staff_client("change_queue")
     assert f"{page}pause/" not in viewer.get(f"{page}change/").content.decode()
-    assert (viewer.post(f"{page}pause/").status_code, operator.get(f"{page}pause/").status_code) == (403, 405)
+    assert viewer.post(f"{page}pause/").status_code == 403
+    assert operator.get(f"{page}pause/")["Location"] == f"{page}change/"
     assert "It was not changed" in get_page_text(operator.post(f"{BASE}queue/typo/pause/", follow=True))
     assert not Queue.objects.exists()
     assert f"{page}resume/" in operator.post(f"{page}pause/", follow=True).content.decode()

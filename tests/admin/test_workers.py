@@ -50,12 +50,12 @@ def test_only_permitted_users_can_ask_workers_to_shut_down(
     assert viewer.post(f"{page}drain/").status_code == 403
     chosen = {"action": "drain_workers", "_selected_action": ["box/1:7"]}
     viewer.post(f"{BASE}worker/", chosen)
-    assert superuser_client.get(f"{page}drain/").status_code == 405
+    assert superuser_client.get(f"{page}drain/")["Location"] == f"{page}change/"
     assert not Worker.objects.exclude(drain_requested_at=None).exists()
 
     drainer = make_staff_client("view_worker", "drain_worker")
     assert f'action="{page}drain/"' in drainer.get(f"{page}change/").content.decode()
-    text = get_page_text(drainer.post(f"{page}drain/", follow=True))
+    text = get_page_text(drainer.post(f"{page}drain/", {"post": "yes"}, follow=True))
     assert (
         "Worker box/1:7: drain requested. At its next heartbeat" in text and "box/1:7 drain requested" in text
     )

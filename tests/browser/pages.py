@@ -30,7 +30,7 @@ def find_confirmation_forms(model: type[Model], row: Any, client: Client) -> lis
     forms_by_title = {}
     for url in _iter_urls(model, row):
         response = client.get(url)
-        form_data: list[dict[str, str]] = [{}] if response.status_code == 405 else []
+        form_data: list[dict[str, str]] = [{}] if response.status_code in (302, 405) else []
         if url.endswith(f"/{model._meta.model_name}/"):
             names = re.findall(r'<option value="([a-z]\w+)"', response.content.decode())
             form_data = [{"action": name, "index": "0", "_selected_action": str(row)} for name in names]

@@ -22,6 +22,7 @@ from ..base import (
     BasePgQueueCommand,
     add_changed_by_option,
     database_errors_as_command_error,
+    format_datetime,
     format_table,
     get_database_alias,
     get_system_user,
@@ -71,11 +72,18 @@ class Command(BasePgQueueCommand):
         with database_errors_as_command_error():
             enable_autocommit(using)
             try:
-                _change_queues(names, options, using)
+                before = _change_queues(names, options, using)
             except (TypeError, ValueError) as error:
                 raise usage_error(str(error)) from None
             queues = _fetch_queues(names, using)
         self._print_table(queues)
+        for queue in before:
+            end = queue.status.resume_at
+            if action == "pause" and options["until"] is None and queue.status.has_pause and end:
+                self.stdout.write(
+                    f"Queue {queue.name!r} was paused until {format_datetime(end)}. It now stays paused until you"
+                    " resume it. To set a time again, pass --until."
+                )
         for queue in queues:
             if action == "resume" and queue.status.are_all_paused:
                 self.stdout.write(
@@ -108,18 +116,20 @@ def _add_force_option(action: CommandParser) -> None:
     )
 
 
-def _change_queues(names: list[str], options: dict[str, Any], using: str) -> None:
-    """Pause or resume the queues. All names are checked before the first queue is changed."""
+def _change_queues(names: list[str], options: dict[str, Any], using: str) -> list[QueueOverview]:
+    """Pause or resume the queues, and return their earlier state. All names are checked before the first change."""
     operation: Callable[..., object] = operations.resume_queue
     if options["action"] == "pause":
         until = None if options["until"] is None else parse_future_time("--until", options["until"])
         operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
     for name in names:
         validate_queue_name(name)
-    if not options["force"] and (problem := _describe_unknown_queues(_fetch_queues(names, using), using)):
+    before = _fetch_queues(names, using)
+    if not options["force"] and (problem := _describe_unknown_queues(before, using)):
         raise usage_error(f"{problem} Nothing was changed. To use the name anyway, pass --force.")
     for name in names:
         operation(name, using=using)
+    return before
 
 
 def _fetch_queues(names: list[str], using: str) -> list[QueueOverview]:
