@@ -30,7 +30,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.crypto import salted_hmac
 from django.utils.safestring import SafeData, mark_safe
 from django.utils.translation import gettext as _
-from django.views.decorators.debug import sensitive_variables
+from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
@@ -49,6 +49,7 @@ def with_single_submission(view: Callable[..., HttpResponse], site: AdminSite) -
     """Wrap an admin view so that a repeated POST request gets the first one's redirect and messages."""
 
     @wraps(view)
+    @sensitive_post_parameters()  # A claim can fail before the view has marked its own.
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         if not (request.method == "POST" and site.has_permission(request) and _is_from_page(request)):
             return view(request, *args, **kwargs)

@@ -208,3 +208,10 @@ def test_pausing_again_keeps_the_resume_time_or_says_that_it_is_gone(superuser_c
     assert Queue.objects.get().resume_at == end
     call_command("pgqueue", "queues", "pause", "default", stdout=(out := StringIO()))
     assert "was paused until 2100-01-1" in out.getvalue()
+
+
+def test_buttons_of_all_queues_submit_their_form(superuser_client: Client) -> None:
+    for button, expected in (("pause", True), ("resume", False)):
+        data = get_form_data(superuser_client.get(f"{QUEUES}*/change/"))
+        assert superuser_client.post(f"{QUEUES}*/{button}/", data).status_code == 302
+        assert is_paused("default") is expected
