@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -25,6 +25,22 @@ MAX_SCANNED_ROWS = 2_000
 MAX_FAILURE_GROUPS = 20
 # The most failures that are grouped. A group can be retried as a whole, so this is also the limit of "Select all".
 MAX_GROUPED_FAILURES = 50_000
+# No index serves a filter, so a filtered scan also stops once it has read this many times its limit. The
+# filter by queue has a lower factor, because it looks up the job of each failure.
+FILTERED_SCAN_FACTOR, QUEUE_SCAN_FACTOR = 10, 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureFilters:
+    """The values that a failure must have to be grouped. None matches any value. `queue` is the job's queue."""
+
+    task: str | None = None
+    exception_class: str | None = None
+    kind: str | None = None
+    queue: str | None = None
+
+
+NO_FILTERS = FailureFilters()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +84,54 @@ def format_failure_cause(exception_class: str, kind: str) -> str:
     return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
 
 
+_NEWEST_FAILURES = """
+    SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
+    WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s"""
+# A period of NULL has no start. The scalar subquery looks up each job by its primary key, and cannot become a join.
+_IS_IN_PERIOD = "(%(over)s::interval IS NULL OR created_at > statement_timestamp() - %(over)s::interval)"
+_IS_SELECTED = f"""{_IS_IN_PERIOD}
+    AND (%(task)s::text IS NULL OR task = %(task)s)
+    AND (%(exception_class)s::text IS NULL OR exception_class = %(exception_class)s)
+    AND (%(kind)s::text IS NULL OR kind = %(kind)s)
+    AND (%(queue)s::text IS NULL OR (SELECT queue FROM django_pgqueue_job WHERE id = job_id) = %(queue)s)"""
+
+# Select the %(most)s-th newest failure if it is in the period. Scans the primary key backwards.
+LAST_SCANNED_FAILURE = f"""
+    SELECT id FROM django_pgqueue_failure WHERE {_IS_IN_PERIOD} AND id = (
+        SELECT id FROM django_pgqueue_failure WHERE id < %(before)s ORDER BY id DESC OFFSET %(most)s - 1 LIMIT 1)
+"""
+# Select the %(matches)s-th newest of the matching failures, and its position among all failures.
+LAST_MATCHING_FAILURE = f"""
+    SELECT position, id FROM (SELECT *, row_number() OVER (ORDER BY id DESC) AS position
+                              FROM ({_NEWEST_FAILURES}) AS newest) AS numbered
+    WHERE {_IS_SELECTED} ORDER BY id DESC OFFSET %(matches)s - 1 LIMIT 1
+"""
+
+
+def find_failure_scan_limit(
+    period: timedelta | None, *, using: str, max_matches: int, before: int, filters: FailureFilters
+) -> tuple[int, int | None]:
+    """Return how many failures below the ID `before` to read, so that at most `max_matches` match the filters.
+
+    Also return the ID below which the period has further failures, or None if the scan covers the period.
+    """
+    params: dict[str, Any] = {"over": period, "before": before, "matches": max_matches, **asdict(filters)}
+
+    def fetch_last_id(most: int) -> int | None:
+        rows = fetch_all(LAST_SCANNED_FAILURE, {**params, "most": most}, using)
+        return rows[0][0] if rows else None
+
+    most, last_id = max_matches, fetch_last_id(max_matches)
+    if last_id is None or filters == NO_FILTERS:
+        return most, last_id
+    max_scanned = max_matches * (QUEUE_SCAN_FACTOR if filters.queue else FILTERED_SCAN_FACTOR)
+    while last_id is not None and most < max_scanned:
+        most = min(2 * most, max_scanned)
+        last_id = fetch_last_id(most)
+    rows = fetch_all(LAST_MATCHING_FAILURE, {**params, "most": most}, using)
+    return (rows[0][0], rows[0][1]) if rows else (most, last_id)
+
+
 # Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
 # backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
 # was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
@@ -87,30 +151,31 @@ FAILURE_GROUPS = f"""
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
                (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs,
                sum(count(*)) OVER () AS all_rows
-        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
-              WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
-        WHERE created_at > statement_timestamp() - %(over)s::interval
+        FROM ({_NEWEST_FAILURES}) AS newest WHERE {_IS_SELECTED}
         GROUP BY task, exception_class, kind
-        ORDER BY kind = ANY (%(cancellations)s), count(*) DESC, max(id) DESC LIMIT %(groups)s
+        ORDER BY kind = ANY (%(cancellations)s), count(*) DESC, max(id) DESC OFFSET %(offset)s LIMIT %(groups)s
     ) AS recent JOIN django_pgqueue_failure AS f ON f.id = recent.newest
     ORDER BY recent.count DESC, recent.newest DESC
 """
 
 
 def fetch_failure_groups(
-    period: timedelta,
+    period: timedelta | None,
     *,
     using: str,
     max_failures: int = MAX_SCANNED_ROWS,
     max_groups: int = MAX_FAILURE_GROUPS,
     before: int = MAX_ID,
+    filters: FailureFilters = NO_FILTERS,
+    offset: int = 0,
 ) -> tuple[list[FailureGroup], int]:
     """Group the failures of the last `period` by task and cause, leaving out cancellations.
 
     Return the groups, largest first, and the number of rows, including cancellations. To keep the query fast, only
-    the newest `max_failures` failures with an ID below `before` are read.
+    the newest `max_failures` failures with an ID below `before` are read. The `offset` largest groups are skipped.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
+    params |= {"offset": offset, **asdict(filters)}
     with atomic_without_jit(using):
         rows = fetch_dicts(FAILURE_GROUPS, {**params, "cancellations": list(CANCELLATION_KINDS)}, using)
     total = max((int(row.pop("all_rows")) for row in rows), default=0)
@@ -120,12 +185,10 @@ def fetch_failure_groups(
 # Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. With the stale
 # statistics after a burst of failures, a join can scan a whole table for each failure. CASE therefore keeps IN from
 # becoming a join, so that the failed jobs in the range are read once. bool_and() checks that no later failure exists.
-FAILED_JOBS = """
+FAILED_JOBS = f"""
     WITH latest AS (
         SELECT DISTINCT ON (job_id) *
-        FROM (SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
-              WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s) AS newest
-        WHERE created_at > statement_timestamp() - %(over)s::interval
+        FROM ({_NEWEST_FAILURES}) AS newest WHERE {_IS_SELECTED}
         ORDER BY job_id, id DESC
     )
     SELECT task, exception_class, kind, array_agg(job_id ORDER BY job_id)
@@ -139,13 +202,13 @@ FAILED_JOBS = """
 
 
 def fetch_failed_job_ids(
-    period: timedelta, *, using: str, max_failures: int, before: int = MAX_ID
+    period: timedelta | None, *, using: str, max_failures: int, before: int, filters: FailureFilters
 ) -> dict[tuple[str, str, str], list[int]]:
     """Return the IDs of jobs that recently failed and are still in the failed state, grouped by cause.
 
     Each key is the task, exception class and kind of the jobs' last failure, matching the groups from
     `fetch_failure_groups()`.
     """
-    params: dict[str, Any] = {"over": period, "most": max_failures, "before": before}
+    params: dict[str, Any] = {"over": period, "most": max_failures, "before": before, **asdict(filters)}
     rows = fetch_all(FAILED_JOBS, params, using)
     return {(task, exception, kind): ids for task, exception, kind, ids in rows}
