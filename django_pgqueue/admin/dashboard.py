@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.contrib import admin
 from django.db import DatabaseError
@@ -16,6 +16,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path, reverse
 from django.utils.translation import gettext as _
 
+from .. import conf
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
 from ..db.routing import format_command, get_queue_database
@@ -23,7 +24,7 @@ from ..formatting import attach_units, format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
-from ..monitoring.failures import FailureGroup
+from ..monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
 from ..monitoring.overview import Overview, overview
 from ..monitoring.queues import format_job_count
@@ -35,6 +36,7 @@ from .base import ReadOnlyAdmin
 from .charts import CHART_PERIODS, build_charts
 from .databases import add_database_to_url, get_page_database, select_page_database
 from .display import admin_url
+from .failures import build_failure_group_filters
 from .tasks import build_top_tasks_context
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
@@ -87,6 +89,15 @@ class SummaryCard:
     severity: str = ""
 
 
+class Alert(NamedTuple):
+    """A problem with its link. `key` identifies the alert across refreshes, while its text changes."""
+
+    problem: Problem
+    key: str
+    url: str
+    link_text: str
+
+
 def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     """Return the dashboard's template context, or an empty dict if the user can view no part of it."""
     display.set_current_request(request)
@@ -95,6 +106,7 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         return {}
     period = CHART_PERIODS.get(request.GET.get("period", ""), CHART_PERIODS["hour"])
     using = get_queue_database(select_page_database(request))
+    toolbar = {"can_view": can_view, "period": period, "periods": CHART_PERIODS}
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
@@ -103,13 +115,11 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             # Comparing two days would read the whole statistics table at every refresh.
             tasks = summarize_tasks(HOUR, using=using) if can_view["job"] else []
     except DatabaseError as error:
-        return {"error": first_line_of_error(error), "period": period}
+        return {**toolbar, "error": first_line_of_error(error)}
     return {
+        **toolbar,
         "overview": data,
-        "can_view": can_view,
         "can_view_all": all(can_view.values()),
-        "period": period,
-        "periods": CHART_PERIODS,
         "runworker_command": format_command("runworker", using),
         "figures": [
             *(_build_job_summary_cards(data) if can_view["job"] else ()),
@@ -117,9 +127,9 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             *([_build_worker_count_card(data)] if can_view["worker"] else ()),
         ],
         "problems": [
-            (problem, *_get_health_problem_link(problem, data))
-            for problem in data.problems
-            if can_view[MODEL_BY_PROBLEM_KIND.get(problem.kind, "job")]
+            alert
+            for alert in _build_alerts(data, using)
+            if can_view[MODEL_BY_PROBLEM_KIND.get(alert.problem.kind, "job")]
         ],
         "charts": build_charts(points, period, until=data.at),
         "queues": [
@@ -142,6 +152,9 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
             )
         ],
         "failures": [(group, _get_failure_group_url(group)) for group in data.failures],
+        "more_workers": len(data.workers) == MAX_LISTED_WORKERS,
+        "more_causes": len(data.failures) == MAX_FAILURE_GROUPS,
+        "causes_url": admin_url("failure_groups", over="1h"),
     }
 
 
@@ -200,7 +213,7 @@ def _build_rejected_completions_card(data: Overview) -> SummaryCard:
         label=_("Rejected completions"),
         value=str(CappedCount(data.rejected_completions, is_partial=data.more_rejections)),
         note=_("in the last hour"),
-        url=admin_url("rejection_changelist", action="completions"),
+        url=admin_url("rejection_changelist", action="completions", over="1h"),
         severity="warning" if data.rejected_completions else "",
     )
 
@@ -233,6 +246,26 @@ def _build_queue_row(queue: QueueOverview) -> dict[str, Any]:
     }
 
 
+def _build_alerts(data: Overview, using: str) -> Iterator[Alert]:
+    # A task can have an alert for each of its causes. These alerts are in the order of their groups.
+    thresholds = conf.get_health_thresholds()
+    reported_groups = (
+        group
+        for group in data.failures
+        if any(health.find_frequent_failure_problems([group], thresholds, using=using))
+    )
+    for problem in data.problems:
+        key = f"{problem.kind} {problem.subject}"
+        if problem.kind == health.FAILURES:
+            group = next(reported_groups)
+            key = f"{key} {group.exception_class} {group.kind}"
+            yield Alert(problem, key, _get_failure_group_url(group), _("View failures"))
+        else:
+            # A queue can have an alert for each of its jobs.
+            key = f"{key} {problem.job_id}" if problem.kind == health.LONG_RUNNING else key
+            yield Alert(problem, key, *_get_health_problem_link(problem, data))
+
+
 def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str]:
     """Return the URL and text of the link for investigating a problem. The URL is empty if there is no page."""
     if problem.job_id is not None and (url := admin_url("job_change", problem.job_id)):
@@ -250,10 +283,8 @@ def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str
             return admin_url("worker_changelist"), _("View workers")
         case health.TOO_MANY_QUEUES:
             return admin_url("queue_changelist"), _("View queues")
-        case health.FAILURES:
-            return admin_url("failure_groups", task=problem.subject), _("View failures")
         case health.REJECTIONS:
-            return admin_url("rejection_changelist"), _("View rejections")
+            return admin_url("rejection_changelist", over="1h", queue=problem.subject), _("View rejections")
         case health.DEAD_WORKER:
             return admin_url("worker_change", problem.subject), _("View worker")
         case health.SCHEDULE_ERROR | health.SCHEDULE_FAILED:
@@ -264,4 +295,4 @@ def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str
 
 
 def _get_failure_group_url(group: FailureGroup) -> str:
-    return admin_url("failure_groups", task=group.task, exception_class=group.exception_class)
+    return admin_url("failure_groups", over="1h", **build_failure_group_filters(group))

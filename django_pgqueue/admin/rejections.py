@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Exists, OuterRef, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import JobWriteKind, State, Verdict
 from ..formatting import format_duration
-from ..models import Rejection
+from ..models import Job, Rejection
 from . import display
 from .base import JobHistoryRecordAdmin
 from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter
@@ -88,6 +88,23 @@ class RejectionReasonFilter(ChoiceFilter):
         return [(verdict.value, verdict.label) for verdict in Verdict if verdict.is_rejection]
 
 
+class RejectionQueueFilter(ChoiceFilter):
+    """Filter rejections by their job's queue. The filter appears only while the query string names a queue."""
+
+    title = gettext_lazy("queue")
+    parameter_name = "queue"
+
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
+        """Return the selected queue as the only choice."""
+        return [(value, value)] if (value := self.value()) else []
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Leave out the jobs of other queues. A deleted job's queue is unknown, so its rejections stay."""
+        if not (queue := self.value()):
+            return queryset
+        return queryset.exclude(Exists(Job.objects.filter(pk=OuterRef("job_id")).exclude(queue=queue)))
+
+
 @admin.register(Rejection)
 class RejectionAdmin(JobHistoryRecordAdmin):
     """Read-only admin for job updates that were rejected because the worker no longer owned the job."""
@@ -102,6 +119,7 @@ class RejectionAdmin(JobHistoryRecordAdmin):
         CreationTimeFilter,
         RejectedWriteTypeFilter,
         RejectionReasonFilter,
+        RejectionQueueFilter,
         JobIdFilter,
     ]
     search_lookup = "worker__startswith"
@@ -132,3 +150,9 @@ class RejectionAdmin(JobHistoryRecordAdmin):
             },
         ),
     ]
+
+    def get_search_results(
+        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
+    ) -> tuple[QuerySet[Any], bool]:
+        """Accept a job ID in the form "#42"."""
+        return super().get_search_results(request, queryset, search_term.strip().removeprefix("#"))
