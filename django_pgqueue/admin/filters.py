@@ -30,6 +30,9 @@ BEFORE_PARAM = "before"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 # Maps each time period's query string value to its duration and label.
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
+# The periods of the page that groups failures by cause.
+ANY_TIME = "all"
+GROUPED_PERIODS: dict[str, tuple[timedelta | None, Any]] = {**PERIODS, ANY_TIME: (None, _("All"))}
 # The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
 # The time from which a job's age is measured. As in `monitoring.ages`, a start time in the past does not count.

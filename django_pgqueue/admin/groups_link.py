@@ -8,11 +8,10 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from .display import admin_url
-from .filters import PERIODS, CreationTimeFilter, JobAgeFilter, StateFilter
+from .filters import ANY_TIME, GROUPED_PERIODS, PERIODS, CreationTimeFilter, JobAgeFilter, StateFilter
 
 # The query parameters that have the same meaning in the lists and on the page of the groups.
 SHARED_PARAMS = ("task", "queue", "exception_class", "kind")
-LONGEST_PERIOD = max(PERIODS, key=lambda name: PERIODS[name][0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,25 +29,22 @@ class FailureGroupsLink:
 
 
 def build_failure_groups_link(changelist: Any) -> FailureGroupsLink:
-    """Return the link for a change list. Without a period in the list, the groups cover their longest one."""
-    params, period = {}, LONGEST_PERIOD
+    """Return the link for a change list. Without a period in the list, the groups cover all failures."""
+    params, period = {}, ANY_TIME
     ignored = [_("search")] if changelist.query.strip() else []
     tasks = {row.task for row in changelist.result_list}
     for spec in changelist.filter_specs:
         if isinstance(spec, StateFilter) or not any(spec.used_parameters.values()):
             continue
-        name = getattr(
-            spec, "parameter_name", None
-        )  # A subclass of the admin can add Django's field filters.
+        # A subclass of the admin can add Django's field filters.
+        name = getattr(spec, "parameter_name", None)
         if isinstance(spec, CreationTimeFilter | JobAgeFilter) and spec.value() in PERIODS:
             period = str(spec.value())
-        elif (
-            name == "task" and len(tasks) == 1
-        ):  # The groups need the path, but the list also accepts a name.
-            (params[name],) = tasks
+        elif name == "task" and len(tasks) == 1:
+            (params[name],) = tasks  # The groups need the path, but the list also accepts a name.
         elif name in SHARED_PARAMS and not (name == "task" and tasks):
             params[name] = spec.value()
         else:
             ignored.append(str(spec.title))
     url = admin_url("failure_groups", over=period, **params)
-    return FailureGroupsLink(url=url, period=str(PERIODS[period][1]), ignored=ignored)
+    return FailureGroupsLink(url=url, period=str(GROUPED_PERIODS[period][1]), ignored=ignored)

@@ -150,9 +150,3 @@ class RejectionAdmin(JobHistoryRecordAdmin):
             },
         ),
     ]
-
-    def get_search_results(
-        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
-    ) -> tuple[QuerySet[Any], bool]:
-        """Accept a job ID in the form "#42"."""
-        return super().get_search_results(request, queryset, search_term.strip().removeprefix("#"))

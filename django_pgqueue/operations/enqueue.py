@@ -93,12 +93,7 @@ def _enqueue_and_record(
     return EnqueueResult(job_id=job_id, database=database, outcome=outcome)
 
 
-def can_enqueue_task(path: str, /) -> bool:
-    """Return whether `enqueue_task()` accepts a task. This runs no query, so a page can call it for each row."""
-    return _get_enqueue_refusal(path) is None
-
-
-def _get_enqueue_refusal(path: str) -> CannotEnqueue | None:
+def get_enqueue_refusal(path: str) -> CannotEnqueue | None:
     """Return the reason why a task cannot be enqueued by hand, or None if it can."""
     task = find_discovered_task(path)
     if ":" in path:
@@ -128,7 +123,7 @@ def find_task_to_enqueue(path: str) -> PgTask[..., Any]:
     if task is None and ":" not in path and (matches := _find_similar_paths(path[:200])):
         template = _("There is no task %(task)s. Did you mean %(matches)s?")
         raise CannotEnqueue(template % {"task": path[:200], "matches": ", ".join(matches)})
-    if refusal := _get_enqueue_refusal(path):
+    if refusal := get_enqueue_refusal(path):
         raise refusal
     assert isinstance(task, PgTask)  # Any other task is refused.
     return task

@@ -174,7 +174,7 @@ def test_retrying_failure_group_requires_permissions(
         assert client.post(address, {"post": "yes"}).status_code == 403
         assert client.get(GROUPS).status_code == (200 if "view_failure" in permissions else 403)
     assert get_retry_urls(make_staff_client("view_failure", "view_job").get(GROUPS)) == []
-    assert authorized_client.get(address).status_code == 405
+    assert authorized_client.get(address).url == GROUPS
     assert Job.objects.filter(state="ready").count() == 0
     authorized_client.post(address, {"post": "yes"})
     assert Job.objects.filter(state="ready").count() == 3

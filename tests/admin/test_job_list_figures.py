@@ -121,15 +121,15 @@ def test_exception_filter_matches_the_latest_failure_and_needs_permission(
 @pytest.mark.parametrize(
     ("url", "expected", "ignored"),
     [
-        (f"{JOBS}?state=failed", "over=7d", ""),
+        (f"{JOBS}?state=failed", "over=all", ""),
         (
             f"{JOBS}?state=failed&age=24h&queue=default&task=send_receipt&exception_class={CONNECTION_ERROR}",
             f"over=24h&queue=default&task={TASK}&exception_class={CONNECTION_ERROR}",
             "",
         ),
-        (f"{JOBS}?state=failed&age=over-1h&worker=a&q=x", "over=7d", "search, age, worker"),
+        (f"{JOBS}?state=failed&age=over-1h&worker=a&q=x", "over=all", "search, age, worker"),
         (f"{FAILURES}?over=24h&kind=error&task={TASK}", f"over=24h&kind=error&task={TASK}", ""),
-        (f"{FAILURES}?job=1", "over=7d", "job"),
+        (f"{FAILURES}?job=1", "over=all", "job"),
     ],
 )
 def test_group_link_keeps_the_filters_or_says_which_it_drops(

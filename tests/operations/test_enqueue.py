@@ -16,8 +16,8 @@ from django_pgqueue import Cron, Middleware, task
 from django_pgqueue.models import Event, Job
 from django_pgqueue.operations.enqueue import (
     CannotEnqueue,
-    can_enqueue_task,
     enqueue_task,
+    get_enqueue_refusal,
     parse_json_arguments,
 )
 from django_pgqueue.serialization import TYPE_TAG
@@ -114,7 +114,7 @@ def test_only_discovered_tasks_without_sensitive_arguments_are_accepted(
 ) -> None:
     monkeypatch.setitem(globals(), "LAZY", SimpleLazyObject(lambda: pytest.fail("The path was evaluated.")))
     with django_assert_num_queries(0):
-        assert can_enqueue_task(echo.module_path) and not can_enqueue_task(path)
+        assert get_enqueue_refusal(echo.module_path) is None and get_enqueue_refusal(path) is not None
         with pytest.raises(ValueError, match=message):
             enqueue_task(path, ["main"])
     assert "this" not in sys.modules
