@@ -17,8 +17,8 @@ from django.db import IntegrityError, connections
 
 from ..db.connections import in_application_transaction, use_temporary_connection
 from ..exceptions import JobTimeout
-from ..jobs.running.claimed_job import ClaimedJob
 from ..jobs.running.context import save_side_effect_result
+from ..jobs.running.local_job import LocalJob
 from ..log import suppress_errors
 
 MAX_UNCONFIRMED_COPIES = 2
@@ -28,7 +28,7 @@ Outcome = Literal["done", "failed"]
 class RecipientLog:
     """The outcome for each recipient of one message. Without a job, nothing is loaded or saved."""
 
-    def __init__(self, job: ClaimedJob | None) -> None:
+    def __init__(self, job: LocalJob | None) -> None:
         self._job = job
         self._snapshot_count = 0
         # The keys are digests, so that no address is stored outside the job's sensitive argument.
@@ -117,7 +117,7 @@ class RecipientLog:
             "outcome": self._outcome,
         }
 
-    def _load(self, job: ClaimedJob) -> None:
+    def _load(self, job: LocalJob) -> None:
         while (found := job.store.get_side_effect_result(job.lease, f"email-{self._snapshot_count}"))[0]:
             self._saved = found[1]
             self._snapshot_count += 1

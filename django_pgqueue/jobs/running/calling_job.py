@@ -17,10 +17,11 @@ from django.db import IntegrityError, connections
 from ...db.connections import in_application_transaction
 from ...log import CURRENT_JOB
 from ..idempotency import derive_key, get_job_key
-from .claimed_job import ClaimedJob, Phase
+from .claimed_job import Phase
 from .context import write_side_effect_result
 from .fingerprints import take_fingerprint
 from .guards import raise_if_ended_by_shutdown
+from .local_job import LocalJob
 from .reconnect import retry_while_database_unavailable
 from .usage import CURRENT_ONCE_NAME
 
@@ -29,7 +30,7 @@ from .usage import CURRENT_ONCE_NAME
 class CallInJob:
     """A direct call that a later attempt of `job` can recognize. `key` is its idempotency key."""
 
-    job: ClaimedJob
+    job: LocalJob
     key: str
 
     @classmethod
@@ -39,7 +40,7 @@ class CallInJob:
         A retry may skip some calls, so a position would give one call the key and the values of another. For the same
         reason, the calls inside a `once()` function are counted separately.
         """
-        job: ClaimedJob | None = CURRENT_JOB.get()
+        job = CURRENT_JOB.get()
         if job is None:
             return None
         digest, objects = take_fingerprint([task, args, kwargs, CURRENT_ONCE_NAME.get()])

@@ -20,7 +20,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from ...db.connections import borrow_connection
 from ...db.errors import is_connect_failure, is_login_refused
 from ...db.sessions import CURRENT_TRACKER
-from ...jobs.running.claimed_job import AttemptOptions, ClaimedJob
+from ...jobs.running.claimed_job import AttemptOptions
+from ...jobs.running.local_job import LocalJob
 from ...jobs.running.reconnect import RECONNECT_INTERVAL_SECONDS
 
 # How often a job is postponed for lack of a connection before its task's error counts, as a permanent problem must.
@@ -62,7 +63,7 @@ class ConnectFailures:
             self._on_new(failure)
             self.add(failure)
 
-    def require_connections(self, job: ClaimedJob) -> None:
+    def require_connections(self, job: LocalJob) -> None:
         """Before a job's last attempt, connect to each database that has failed. Raise NoConnection if one still does.
 
         Any task may need the queue's database and the default one. Another database holds up only the tasks that have
@@ -81,7 +82,7 @@ class ConnectFailures:
             if time.monotonic() - failed_at > PRECAUTION_SECONDS:
                 self._failed_at.pop(failure, None)
 
-    def _connect(self, job: ClaimedJob, failure: ConnectFailure, *, seconds: float, is_needed: bool) -> None:
+    def _connect(self, job: LocalJob, failure: ConnectFailure, *, seconds: float, is_needed: bool) -> None:
         # In this phase, the wait counts neither as a timeout nor as an unresponsive child.
         job.start_import(AttemptOptions())
         deadline = time.monotonic() + seconds
@@ -107,6 +108,6 @@ def _try_to_connect(alias: str, *, keep: bool) -> Exception | None:
     return None
 
 
-def has_waited_too_often(job: ClaimedJob) -> bool:
+def has_waited_too_often(job: LocalJob) -> bool:
     """Return whether the job has been released MAX_NO_CONNECTION_RELEASES times, for any reason."""
     return job.lease.generation - job.lease.attempt >= MAX_NO_CONNECTION_RELEASES

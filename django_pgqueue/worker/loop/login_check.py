@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ...constants import MAX_REFUSED_SECONDS_AT_RISK
 from ...db.connections import find_login_refusal
 from ...db.errors import first_line_of_error, is_login_refused
+from ...jobs.running.claimed_job import ClaimedJob
 from ...log import log_extra, logger
 from ..leases import LeaseRegistry
 from ..service import run_in_threads
@@ -24,7 +25,7 @@ class LoginCheck:
     """
 
     using: str
-    registry: LeaseRegistry
+    registry: LeaseRegistry[ClaimedJob]
     is_stopping: Callable[[], bool]
     stop_worker: Callable[[], None]
     refused_since: float | None = None  # In monotonic seconds.
