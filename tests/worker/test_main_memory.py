@@ -48,7 +48,7 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
         run_until_signalled.enqueue()
         assert started.wait(60)
         memory_mb[0] = 120
-        until(worker._stopping.is_set, "the worker is stopping", within=WAIT_TIMEOUT)
+        until(worker._shutdown.stopping.is_set, "the worker is stopping", within=WAIT_TIMEOUT)
         run_until_signalled.enqueue()
         time.sleep(0.5)  # far more than its shutdown timeout
         assert Job.objects.filter(state="running").count() == 1

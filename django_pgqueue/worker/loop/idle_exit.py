@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -18,6 +17,7 @@ from ...policies.queues import QueueSelector, get_queues_at_concurrency_limit
 from ...policies.schedules import Scheduler
 from ...policies.workflows import StuckWorkflowScanner
 from ..attempt.loader import UnimportableTaskTracker
+from ..shutdown import Shutdown
 
 # How long to wait for due jobs that cannot be claimed, because their rows are locked or a step keeps failing.
 LOCKED_JOBS_WAIT_SECONDS = 3.0
@@ -54,14 +54,14 @@ class BatchModeExitCheck:
         limits: LimitUnblocker,
         unknown_tasks: UnimportableTaskTracker,
         sweep_unknown_tasks: Callable[[], int],
-        stopping: threading.Event,
+        shutdown: Shutdown,
     ) -> None:
         self._using = using
         self._selector = selector
         self._limits = limits
         self._unknown_tasks = unknown_tasks
         self._sweep_unknown_tasks = sweep_unknown_tasks
-        self._stopping = stopping
+        self._shutdown = shutdown
         self._scheduler: Scheduler | None = Scheduler(using=using)
         self._promoter = JobPromoter(
             using=using, on_blocked=partial(limits.request_unblock_check, is_new=True)
@@ -92,7 +92,7 @@ class BatchModeExitCheck:
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
             self._locked_since = None
         elif not delays and not self._has_due_jobs(queue_filter):
-            self._stopping.set()
+            self._shutdown.request_while_idle()
         elif self._locked_since is None:
             self._locked_since = time.monotonic()
         elif time.monotonic() - self._locked_since >= LOCKED_JOBS_WAIT_SECONDS:
@@ -102,7 +102,7 @@ class BatchModeExitCheck:
                 LOCKED_JOBS_WAIT_SECONDS,
                 extra=log_extra("locked_jobs_skipped"),
             )
-            self._stopping.set()
+            self._shutdown.request_while_idle()
 
     def _run_due_schedules(self) -> bool:
         """Enqueue the jobs of due schedules, and return whether there were any.

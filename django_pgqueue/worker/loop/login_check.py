@@ -1,7 +1,6 @@
 """Pause claims while the database rejects the worker's password, and exit so that a supervisor supplies a new one."""
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from ...constants import MAX_REFUSED_SECONDS_AT_RISK
@@ -11,6 +10,7 @@ from ...jobs.running.claimed_job import ClaimedJob
 from ...log import log_extra, logger
 from ..leases import LeaseRegistry
 from ..service import run_in_threads
+from ..shutdown import Shutdown
 
 LOGIN_CHECK_SECONDS = 1.0
 MAX_WAIT_SECONDS = 2.0  # For a login or a log handler, which then continues on its own thread.
@@ -26,8 +26,7 @@ class LoginCheck:
 
     using: str
     registry: LeaseRegistry[ClaimedJob]
-    is_stopping: Callable[[], bool]
-    stop_worker: Callable[[], None]
+    shutdown: Shutdown
     refused_since: float | None = None  # In monotonic seconds.
     gave_up: bool = False  # Whether this has stopped the worker.
     _check_at: float = 0.0
@@ -45,7 +44,7 @@ class LoginCheck:
 
     def record(self, error: Exception | None) -> None:
         """Record a check's result or the loop's error. Stop the worker if refusals have lasted and no job runs."""
-        if error is None or not is_login_refused(error) or self.is_stopping():
+        if error is None or not is_login_refused(error) or self.shutdown.stopping.is_set():
             self.refused_since = None
             return
         reason = f"because the database rejects the login: {first_line_of_error(error)}"
@@ -56,5 +55,5 @@ class LoginCheck:
             logger.warning("Pausing claims, %s", reason, extra=extra)
         elif time.monotonic() - since >= patience and not self.registry.has_unfinished_jobs:
             self.gave_up = True
-            self.stop_worker()
+            self.shutdown.request_with_timeout()
             run_in_threads(lambda: logger.error("Exiting, %s", reason, extra=extra), timeout=MAX_WAIT_SECONDS)
