@@ -19,6 +19,9 @@ from ..jobs.running.claimed_job import ClaimedJob
 from .leases import LeaseRegistry
 from .time_limits import EXIT_TIMEOUT_SECONDS, SHUTDOWN_CHECK_SECONDS, SHUTDOWN_RELEASE_SECONDS
 
+EXIT_OK = 0
+EXIT_ERROR = 1
+
 
 class JobReleaser(Protocol):
     """The methods of `loop.supervisor.JobSupervisor` that carry out a shutdown."""
@@ -90,7 +93,7 @@ class Shutdown:
         self.stopping.set()
 
     def record_failure(self) -> None:
-        """Make the worker's exit code 1. The caller also requests the stop."""
+        """Make the worker's exit code EXIT_ERROR. The caller also requests the stop."""
         self.has_failed = True
 
     def _stop_claiming(self) -> None:

@@ -11,9 +11,10 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Event, Job
-from django_pgqueue.worker import main
-from django_pgqueue.worker.main import MemoryMonitor, WorkerRuntime
+from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
+from django_pgqueue.worker.pools import memory_monitor
+from django_pgqueue.worker.pools.memory_monitor import MemoryMonitor
 from testproject.lab.waiting import until
 from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 from tests.support.harness import ProcessHarness
@@ -36,8 +37,8 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     started.clear()
     may_end.clear()
     memory_mb = [50]
-    monkeypatch.setattr(main, "get_process_memory_mb", lambda: memory_mb[0])
-    monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(memory_monitor, "get_process_memory_mb", lambda: memory_mb[0])
+    monkeypatch.setattr(memory_monitor, "MEMORY_CHECK_SECONDS", 0.0)
     worker = WorkerRuntime(
         WorkerSettings(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
@@ -66,8 +67,8 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
 
 
 def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(main, "get_process_memory_mb", lambda: 500)
-    monkeypatch.setattr(main, "MEMORY_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(memory_monitor, "get_process_memory_mb", lambda: 500)
+    monkeypatch.setattr(memory_monitor, "MEMORY_CHECK_SECONDS", 0.0)
     monitor = MemoryMonitor(100)
     assert not monitor.should_restart_worker(jobs=0)
     assert monitor.should_restart_worker(jobs=1)
