@@ -18,6 +18,7 @@ from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE, task_enqueued
 from .conf import is_debug
+from .current_job import reraise_interruption
 from .log import (
     escape_reported_traceback,
     get_console_log_levels,
@@ -25,7 +26,6 @@ from .log import (
     log_extra,
     logger,
     reporting_on_task,
-    reraise_interruption,
 )
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)

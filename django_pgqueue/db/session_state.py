@@ -27,7 +27,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.abc import AdaptContext
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
-from ..log import CURRENT_JOB
+from ..current_job import CURRENT_JOB
 from .driver import RawConnection, execute_interruptibly, execute_raw, interruptible_query
 from .sql import OWN_STATEMENT
 

@@ -9,11 +9,11 @@ from django.db import connections
 
 from ..compat import TaskResultDoesNotExist
 from ..constants import FINISHED_STATES, State
+from ..current_job import CURRENT_JOB
 from ..db.connections import get_idle_pooled_connections, in_test_transaction
 from ..db.sessions import CURRENT_TRACKER
 from ..db.sql import ROW_IS_UNCOMMITTED
 from ..exceptions import DoNotRetry
-from ..log import CURRENT_JOB
 from .lease import seconds_since_boot
 
 FIRST_POLL_SECONDS = 0.02

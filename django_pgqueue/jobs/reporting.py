@@ -23,8 +23,9 @@ from ..compat import (
     task_started,
 )
 from ..constants import EventKind, FailureKind, State
+from ..current_job import reraise_interruption
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
-from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger, reraise_interruption
+from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
 from ..models import Job
 from ..models.failure import OLDEST_FIRST
 from ..serialization import decode_result

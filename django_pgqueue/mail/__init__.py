@@ -19,8 +19,9 @@ from django.db import transaction
 from .. import conf
 from ..compat import task_backends
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
+from ..current_job import CURRENT_JOB, reraise_interruption, suppress_errors
 from ..exceptions import InvalidPayload
-from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption, suppress_errors
+from ..log import REPORTED_TASK, log_extra, logger
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task

@@ -14,8 +14,9 @@ from django.core import mail
 from django.core.mail.backends import smtp
 
 from ..conf import get_default_delivery_mailer, get_delivery_backend_class
+from ..current_job import CURRENT_JOB, suppress_errors
 from ..exceptions import DoNotRetry, LeaseLost
-from ..log import CURRENT_JOB, log_extra, logger, suppress_errors
+from ..log import log_extra, logger
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
 from .errors import describe_error, is_permanent_error, is_permanent_reply, may_have_sent

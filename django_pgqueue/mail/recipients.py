@@ -15,11 +15,11 @@ from typing import Any, Literal
 
 from django.db import IntegrityError, connections
 
+from ..current_job import suppress_errors
 from ..db.connections import in_application_transaction, use_temporary_connection
 from ..exceptions import JobTimeout
 from ..jobs.running.context import save_side_effect_result
 from ..jobs.running.local_job import LocalJob
-from ..log import suppress_errors
 
 MAX_UNCONFIRMED_COPIES = 2
 Outcome = Literal["done", "failed"]

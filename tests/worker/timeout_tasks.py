@@ -14,7 +14,7 @@ from django.db import connection, transaction
 from django.template import Context, Engine
 
 from django_pgqueue import Backoff, JobContext, JobTimeout, task
-from django_pgqueue.log import CURRENT_JOB
+from django_pgqueue.current_job import CURRENT_JOB
 from tests.integration.processes.notes import note, wait_for_gate
 from tests.worker.tasks import insert_effect
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from django.db import IntegrityError, connections
 
+from ...current_job import CURRENT_JOB
 from ...db.connections import in_application_transaction
-from ...log import CURRENT_JOB
 from ..idempotency import derive_key, get_job_key
 from .claimed_job import Phase
 from .context import write_side_effect_result

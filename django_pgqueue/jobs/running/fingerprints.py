@@ -25,7 +25,7 @@ from django.db.models import Model
 from django.utils.duration import duration_iso_string
 from django.utils.functional import Promise
 
-from ...log import reraise_interruption
+from ...current_job import reraise_interruption
 
 _MAX_DEPTH = 120
 _EXACT = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN, traps=[])

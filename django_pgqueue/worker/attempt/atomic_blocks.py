@@ -23,10 +23,10 @@ from django.db import Error, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic, TransactionManagementError, get_connection
 
+from ...current_job import CURRENT_JOB
 from ...db.connections import force_close_connection, get_atomic_blocks
 from ...db.driver import execute_with_timeout
 from ...db.errors import is_query_cancelled
-from ...log import CURRENT_JOB
 
 # An unresponsive server must not use up the time that an interrupted task has for its cleanup.
 ROLLBACK_TIMEOUT_SECONDS = 1.0

@@ -22,7 +22,7 @@ buffering = pytest.mark.parametrize("flags", [[], ["-u"]], ids=["buffered", "unb
 
 PROLOGUE = """
 import sys
-from django_pgqueue.log import discard_unwritable_output, enable_line_buffering
+from django_pgqueue.worker.process.streams import discard_unwritable_output, enable_line_buffering
 discard_unwritable_output()
 enable_line_buffering()
 """

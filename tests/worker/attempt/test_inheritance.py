@@ -18,8 +18,8 @@ from django.core.cache.backends.dummy import DummyCache
 from django.urls import reverse
 
 from django_pgqueue import task
+from django_pgqueue.current_job import CURRENT_JOB
 from django_pgqueue.jobs.running.claimed_job import StopReason
-from django_pgqueue.log import CURRENT_JOB
 from django_pgqueue.testing import run_jobs
 from tests.worker.pools.harness import SECONDS, TIMEOUT, PoolHarness, acall_with_grace
 

@@ -13,9 +13,9 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue.current_job import CURRENT_JOB
 from django_pgqueue.exceptions import Snooze
 from django_pgqueue.jobs.start import CommittedStart
-from django_pgqueue.log import CURRENT_JOB
 from django_pgqueue.worker.loop.planning import Prefetcher
 from django_pgqueue.worker.pools import threads
 from tests.support.harness import ProcessHarness

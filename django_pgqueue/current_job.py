@@ -1,0 +1,38 @@
+"""The job to which the running code belongs, and the helpers that let an interruption reach its task."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+from .exceptions import INTERRUPTIONS, SOFT_TIMEOUT_ERRORS
+
+if TYPE_CHECKING:
+    from .jobs.running.local_job import LocalJob
+
+# The job to which the running code belongs, or None. The executor sets this in each attempt's own context.
+CURRENT_JOB: ContextVar[LocalJob | None] = ContextVar("django_pgqueue_job", default=None)
+
+
+def reraise_interruption(error: BaseException, *, only_in_task: bool = False) -> None:
+    """Raise a caught error again if it stops a task from outside. Code that a task can call must not suppress those.
+
+    Code that the worker calls too passes `only_in_task`, because nothing that a receiver raises may stop the worker.
+    """
+    job = CURRENT_JOB.get()
+    if only_in_task and (job is None or (job.interrupt_scope is None and not job.has_ended)):
+        return
+    soft_error = (job and job.options.soft_timeout_error) or ()
+    if issubclass(type(error), (*INTERRUPTIONS, *SOFT_TIMEOUT_ERRORS, soft_error)):
+        raise error
+
+
+@contextlib.contextmanager
+def suppress_errors(*kinds: type[BaseException]) -> Iterator[None]:
+    """Like `contextlib.suppress()`, but let an interruption reach the running task."""
+    try:
+        yield
+    except kinds as error:
+        reraise_interruption(error, only_in_task=True)
