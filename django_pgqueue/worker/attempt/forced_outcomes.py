@@ -9,15 +9,10 @@ from datetime import timedelta
 
 from ...conf import Options
 from ...constants import FailureKind, State
-from ...exceptions import (
-    JobCancelled,
-    JobCrashed,
-)
+from ...exceptions import JobCancelled, JobCrashed
 from ...jobs.outcomes import AttemptOutcome
 from ...jobs.running.claimed_job import ClaimedJob
-from ...tracebacks import (
-    format_exception_as_text,
-)
+from ...tracebacks import format_exception_as_text
 from .retries import build_failure
 
 STILL_RUNNING = "still running at the shutdown timeout"

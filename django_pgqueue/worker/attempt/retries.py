@@ -10,19 +10,13 @@ from functools import partial
 from ...conf import Options
 from ...constants import FailureKind
 from ...db.errors import first_line_of_error
-from ...exceptions import (
-    Retry,
-)
+from ...exceptions import Retry
 from ...jobs.lease import Lease
 from ...jobs.outcomes import AttemptOutcome
 from ...jobs.running.claimed_job import ClaimedJob
 from ...log import log_extra, logger
 from ...retry import get_next_retry_delay
-from ...tracebacks import (
-    format_exception_as_text,
-    get_loggable_exception,
-    get_raw_exception_attribute,
-)
+from ...tracebacks import format_exception_as_text, get_loggable_exception, get_raw_exception_attribute
 
 
 def build_failure(

@@ -23,9 +23,7 @@ from ..service import STUCK_SECONDS
 from . import ipc
 from .fork_server import ForkedProcess
 from .signal_relay import SignalBacklog
-from .spawn import (
-    ProcessRecycleLimits,
-)
+from .spawn import ProcessRecycleLimits
 from .suspension import SuspensionTimer
 
 EXIT_POLL_SECONDS = 0.01
@@ -76,7 +74,7 @@ class ChildProcess:
     @property
     def is_available(self) -> bool:
         """Whether the child is idle and no receivers are running in it. Their backlog must not grow without limit."""
-        return self.phase is ChildPhase.IDLE and not self.signals.is_sending
+        return self.phase is ChildPhase.IDLE and not any(self.signals.results.values())
 
     def is_running(self, key: LeaseKey) -> bool:
         """Return whether the child is still running the job with this lease."""

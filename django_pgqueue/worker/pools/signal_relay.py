@@ -43,7 +43,7 @@ class SignalRelay:
     def route(self, result: OutcomeSaveResult, children: Sequence[ChildProcess]) -> bool:
         """Pass an outcome to the child that ran its job, or keep it for another. Return False if it needs neither."""
         key = result.outcome.lease.key
-        if child := next((each for each in children if key in each.signals), None):
+        if child := next((each for each in children if key in each.signals.results), None):
             child.signals.send(result)
         elif result.is_saved and (
             result.state in UNSUCCESSFUL_STATES or needs_job_finished_signals(result.state)
@@ -84,40 +84,37 @@ class SignalBacklog:
 
     def __init__(self, channel: ipc.MessageChannel) -> None:
         self._channel = channel
-        self._results: dict[LeaseKey, OutcomeSaveResult | None] = {}  # None until the outcome is saved.
+        self.results: dict[LeaseKey, OutcomeSaveResult | None] = {}  # None until the outcome is saved.
         self.last_progress_at = (
             0.0  # When the child was last asked to send a job's signals, or has sent them.
         )
         self.has_slow_receiver = False
 
-    def __contains__(self, key: LeaseKey) -> bool:
-        return key in self._results
-
     @property
     def is_sending(self) -> bool:
         """Whether the child was asked to send signals, and has not finished."""
-        return any(self._results.values())
+        return any(self.results.values())
 
     @property
     def pending(self) -> list[OutcomeSaveResult]:
         """The outcomes whose signals the child was asked to send, starting with the one that it is sending."""
-        return [result for result in self._results.values() if result is not None]
+        return [result for result in self.results.values() if result is not None]
 
     def reserve(self, key: LeaseKey) -> None:
         """Record that the child has run this job, and sends its signals once the outcome is saved."""
-        self._results[key] = None
+        self.results[key] = None
 
     def send(self, result: OutcomeSaveResult) -> None:
         """Ask the child to send the signals for a job's outcome."""
-        self._results.pop(result.outcome.lease.key, None)  # Keep the order in which the child sends them.
-        self._results[result.outcome.lease.key] = result
+        self.results.pop(result.outcome.lease.key, None)  # Keep the order in which the child sends them.
+        self.results[result.outcome.lease.key] = result
         self.last_progress_at = time.monotonic()
         without_exception = result._replace(outcome=result.outcome._replace(cause=None))
         self._channel.send_without_blocking(ipc.SendSignals(without_exception))
 
     def record_sent(self, key: LeaseKey) -> None:
         """Record that the receivers of a job's signals have returned."""
-        del self._results[key]
+        del self.results[key]
         self.last_progress_at = time.monotonic()
 
     def enforce_time_limits(
