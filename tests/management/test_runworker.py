@@ -62,7 +62,7 @@ def test_worker_without_a_shutdown_timeout_waits_for_its_job(monkeypatch: pytest
     )
     monkeypatch.setitem(task_providers, "other", provider)
     monkeypatch.setattr(
-        "django_pgqueue.worker.loop.loop.SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=0.2))
+        "django_pgqueue.worker.shutdown.SHUTDOWN_TIMEOUT", SimpleNamespace(default=timedelta(seconds=0.2))
     )
     stopping_workers, timer = [], threading.Timer(0.6, allow_return.set)
 
