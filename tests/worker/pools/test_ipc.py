@@ -106,7 +106,9 @@ def test_suspended_child_process_does_not_block_other_jobs_or_outlive_worker(
     """One child is suspended during a job. Another is suspended while idle and is sent a job larger than its
     pipe buffer. That child is killed, and the job is released without using an attempt.
     """
-    worker = start_process_worker(harness, "--concurrency", "3", "--shutdown-timeout", "1")
+    # A child that is suspended for longer than its job's lease would be killed.
+    flags = "--concurrency", "3", "--shutdown-timeout", "1", "--lease", "60"
+    worker = start_process_worker(harness, *flags, settings={"tasks": {"HEARTBEAT_INTERVAL": 0.2}})
     held = harness.enqueue(f"{TASKS}.hold", "never")
     others = [harness.enqueue(f"{TASKS}.hold", "go") for _ in range(2)]
     busy, idle, _ = (harness.wait_note("started", job)["pid"] for job in (held, *others))
