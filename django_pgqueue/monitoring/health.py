@@ -12,14 +12,17 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..conf import Thresholds
+from ..constants import ALL_QUEUES
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
+from ..tasks.registry import task_providers
+from .ages import JobWithAge, format_age
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
 from .postponed import PostponedTask
 from .queues import QueueStatus, format_job_count
-from .stalls import JobWithAge, ScheduleHealth, StalledConcurrencyLimit
+from .stalls import ScheduleHealth, StalledConcurrencyLimit
 from .stats import RecentQueueStats
 from .workers import WorkerHealth, WorkerStatus
 
@@ -55,7 +58,7 @@ def classify_queue_health(
     due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
     needs_worker = due or queue.expired or queue.blocked
     if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, due_age, workers)
+        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, workers)
     if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
         return QueueHealth.STUCK, _describe_expired_leases(queue)
     if (
@@ -66,10 +69,10 @@ def classify_queue_health(
     ):
         return QueueHealth.STUCK, _(
             "the oldest job has been due for %(time)s, and no job was claimed recently"
-        ) % {"time": format_duration(due_age)}
+        ) % {"time": queue.oldest_due_age_label}
     if due and due_age > thresholds.behind_after:
         return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {
-            "time": format_duration(due_age)
+            "time": queue.oldest_due_age_label
         }
     if queue.has_count_timed_out:  # The counts are lower bounds, so 0 does not show that the queue is idle.
         return QueueHealth.BUSY if due or queue.running else QueueHealth.UNKNOWN, _("counting timed out")
@@ -121,9 +124,7 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
     return ", ".join(parts)
 
 
-def _describe_queue_without_worker(
-    queue: QueueStatus, due_age: timedelta, workers: Sequence[WorkerStatus]
-) -> str:
+def _describe_queue_without_worker(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
     else:
@@ -139,7 +140,7 @@ def _describe_queue_without_worker(
     return text % {
         "reason": reason,
         "count": format_job_count([queue], "ready", "overdue"),
-        "time": format_duration(due_age),
+        "time": queue.oldest_due_age_label or format_duration(ZERO_DURATION),
     }
 
 
@@ -294,6 +295,7 @@ PROBLEM_TITLES = {
     QueueHealth.UNSERVED.value: gettext_lazy("Queue has no worker"),
     QueueHealth.STUCK.value: gettext_lazy("Queue is stuck"),
     QueueHealth.BEHIND.value: gettext_lazy("Queue is behind"),
+    QueueHealth.PAUSED.value: gettext_lazy("Paused with old jobs"),
     NO_WORKER: gettext_lazy("No workers"),
     TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
     STALLED_LIMIT: gettext_lazy("Limit is stalled"),
@@ -344,7 +346,7 @@ def find_queue_problems(
             kind=NO_WORKER,
             subject="",
             text=text % {"queues": _format_name_list(unserved)},
-            hint=_("start a worker: %(command)s") % {"command": format_command("runworker", using)},
+            hint=_suggest_worker_for_queues(unserved, using),
         )
     for queue in queues:
         if queue.health == QueueHealth.UNSERVED and no_worker_alive:
@@ -377,14 +379,45 @@ def find_queue_problems(
             )
 
 
+def find_paused_queue_problems(
+    queues: Sequence[QueueOverview], thresholds: Thresholds, *, using: str
+) -> Iterator[Problem]:
+    """Yield a warning for each pause that holds back a job that has waited for `thresholds.stuck_after`.
+
+    A pause of all queues gets a single warning.
+    """
+    late = [queue for queue in queues if _get_longest_job_delay(queue) > thresholds.stuck_after]
+    late.sort(key=_get_longest_job_delay, reverse=True)
+    if held := [queue for queue in late if queue.status.are_all_paused]:
+        text = _("Every queue is paused, and jobs are waiting in %(queues)s, the oldest for %(time)s")
+        yield _build_pause_problem(ALL_QUEUES, text, held, using)
+    for queue in late:
+        if queue.status.has_pause:
+            text = _("Queue %(queues)s is paused, and its oldest job has waited for %(time)s")
+            yield _build_pause_problem(queue.name, text, [queue], using)
+
+
+def _build_pause_problem(name: str, text: str, queues: Sequence[QueueOverview], using: str) -> Problem:
+    age = format_age(_get_longest_job_delay(queues[0]), is_partial=queues[0].status.is_age_partial)
+    command = format_command(f"pgqueue queues resume {quote(name)}", using)
+    return Problem(
+        severity=Severity.WARNING,
+        kind=QueueHealth.PAUSED.value,
+        subject=name,
+        text=text % {"queues": _format_name_list([queue.name for queue in queues]), "time": age},
+        hint=_("if the pause is no longer needed, end it: %(command)s") % {"command": command},
+    )
+
+
 def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timedelta, using: str) -> set[str]:
     """Return the names of the queues without a worker in which a job has needed one for longer than `threshold`."""
     late, with_old_blocked_jobs = set(), []
     for queue in queues:
         if queue.health != QueueHealth.UNSERVED:
             continue
-        # Only some blocked jobs are examined. Another queue's backlog must not hide this queue.
-        blocked_for = queue.oldest_blocked.age if queue.oldest_blocked else timedelta.max
+        # If only some blocked jobs were read, another queue's backlog must not hide this queue.
+        oldest = queue.oldest_blocked
+        blocked_for = oldest.age if oldest and not oldest.is_partial else timedelta.max
         idle_for = _time_since_last_claim(queue.status, queue.hour)
         if _get_longest_job_delay(queue) > threshold:
             late.add(queue.name)
@@ -491,7 +524,8 @@ def find_frequent_failure_problems(
     for group in groups:
         if group.count >= thresholds.failures and group.is_open:
             text = _("%(task)s: %(count)s attempts failed in the last hour with %(what)s")
-            filters = f"--state failed --task {quote(group.task or 'TASK')} --finished-within 12h"
+            task, cause = quote(group.task or "TASK"), quote(group.exception_class or group.kind)
+            filters = f"--state failed --task {task} --exception {cause} --finished-within 1h"
             command = format_command(f"pgqueue jobs retry {filters}", using)
             yield Problem(
                 severity=Severity.WARNING,
@@ -662,6 +696,18 @@ def _suggest_fix_for_queue(queue: QueueOverview, postponed: Sequence[PostponedTa
     return _("start a worker: %(command)s") % {
         "command": format_command(f"runworker --queue-name {quote(queue.name)}", using)
     }
+
+
+def _suggest_worker_for_queues(names: Sequence[str], using: str) -> str:
+    """Suggest a plain worker, unless an integration such as Celery makes it skip one of the queues."""
+    try:
+        is_skipped = any(set(names) & set(each.find_dedicated_queues()) for each in task_providers.values())
+    except (
+        Exception
+    ):  # The provider imports the project's tasks, whose errors must not stop the health check.
+        is_skipped = True
+    command = f"runworker -Q {quote(','.join(names))}" if is_skipped else "runworker"
+    return _("start a worker: %(command)s") % {"command": format_command(command, using)}
 
 
 def _suggest_fix_for_hung_job(job: JobWithAge, using: str) -> str:

@@ -196,3 +196,22 @@ def test_form_resumes_queue_whose_resume_time_has_microseconds(superuser_client:
     del form_data["is_paused"]
     assert superuser_client.post(f"{QUEUES}default/change/", form_data).status_code == 302
     assert not is_paused("default")
+
+
+def test_pausing_again_keeps_the_resume_time_or_says_that_it_is_gone(superuser_client: Client) -> None:
+    end = datetime(2100, 1, 15, tzinfo=UTC)
+    operations.pause_queue("default", until=end)
+    page = superuser_client.post(
+        QUEUES, {"action": "pause_queues", "_selected_action": "default"}, follow=True
+    )
+    assert "Already paused until 2100-01-1" in page.text
+    assert Queue.objects.get().resume_at == end
+    call_command("pgqueue", "queues", "pause", "default", stdout=(out := StringIO()))
+    assert "was paused until 2100-01-1" in out.getvalue()
+
+
+def test_buttons_of_all_queues_submit_their_form(superuser_client: Client) -> None:
+    for button, expected in (("pause", True), ("resume", False)):
+        data = get_form_data(superuser_client.get(f"{QUEUES}*/change/"))
+        assert superuser_client.post(f"{QUEUES}*/{button}/", data).status_code == 302
+        assert is_paused("default") is expected
