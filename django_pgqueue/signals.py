@@ -19,6 +19,7 @@ from django.dispatch import Signal
 
 from .compat import TASKS_PACKAGE, task_enqueued
 from .conf import is_debug
+from .current_job import reraise_interruption
 from .log import (
     escape_reported_traceback,
     get_console_log_levels,
@@ -26,7 +27,6 @@ from .log import (
     log_extra,
     logger,
     reporting_on_task,
-    reraise_interruption,
 )
 
 _LOGGER = logging.getLogger(TASKS_PACKAGE)

@@ -25,8 +25,9 @@ from ..conf.email import (
     is_addressed_to_admins,
 )
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
+from ..current_job import CURRENT_JOB, reraise_interruption, suppress_errors
 from ..exceptions import InvalidPayload
-from ..log import CURRENT_JOB, REPORTED_TASK, log_extra, logger, reraise_interruption, suppress_errors
+from ..log import REPORTED_TASK, log_extra, logger
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend
 from ..tasks.base import PgTask, task
