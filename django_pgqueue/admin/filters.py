@@ -127,7 +127,8 @@ class LastExceptionFilter(ChoiceFilter):
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return the selected class and, on the tab of failed jobs, the classes of the newest failures."""
         cache = get_page_state(request).filter_values
-        if request.GET.get("state") == State.FAILED and self.parameter_name not in cache:
+        is_shown = request.method == "GET" and request.GET.get("state") == State.FAILED
+        if is_shown and self.parameter_name not in cache:
             newest = Failure.objects.using(get_queue_database()).order_by("-pk")
             names = set(newest.values_list("exception_class", flat=True)[:SAMPLED_ROWS])
             cache[self.parameter_name] = sorted(names)[:MAX_CHOICES]

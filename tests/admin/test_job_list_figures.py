@@ -129,7 +129,6 @@ def test_exception_filter_matches_the_latest_failure_and_needs_permission(
         ),
         (f"{JOBS}?state=failed&age=over-1h&worker=a&q=x", "over=all", "search, age, worker"),
         (f"{FAILURES}?over=24h&kind=error&task={TASK}", f"over=24h&kind=error&task={TASK}", ""),
-        (f"{FAILURES}?job=1", "over=all", "job"),
     ],
 )
 def test_group_link_keeps_the_filters_or_says_which_it_drops(

@@ -38,6 +38,7 @@ from ..changelist import BoundedChangeList
 from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
 from ..filters import AGE_SINCE, BEFORE_PARAM, StateFilter
 from ..page_state import get_page_state
+from .groups_link import FailureGroupsLink, build_failure_groups_link
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
 
@@ -133,9 +134,10 @@ class JobChangeList(BoundedChangeList):
         return text % {"queues": ", ".join(sorted(names))} if names else ""
 
     @property
-    def has_failure_groups_link(self) -> bool:
-        """Whether the page offers "Group by cause"."""
-        return self.tab == State.FAILED and bool(display.admin_url("failure_changelist"))
+    def failure_groups_link(self) -> FailureGroupsLink | None:
+        """The "Group by cause" link, if the page lists failed jobs and the user may view failures."""
+        is_offered = self.tab == State.FAILED and display.admin_url("failure_changelist")
+        return build_failure_groups_link(self) if is_offered else None
 
     @property
     def hidden_matches_url(self) -> str:

@@ -1,4 +1,4 @@
-"""Build the "Group by cause" link, which takes the filters of the job list or the failure list to the groups."""
+"""Build the "Group by cause" link, which takes the filters of the job list to the groups of failures."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from .display import admin_url
-from .filters import ANY_TIME, GROUPED_PERIODS, PERIODS, CreationTimeFilter, JobAgeFilter, StateFilter
+from ..display import admin_url
+from ..filters import ANY_TIME, GROUPED_PERIODS, PERIODS, JobAgeFilter, StateFilter
 
-# The query parameters that have the same meaning in the lists and on the page of the groups.
-SHARED_PARAMS = ("task", "queue", "exception_class", "kind")
+# The query parameters that have the same meaning in the list and on the page of the groups.
+SHARED_PARAMS = ("task", "queue", "exception_class")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +38,7 @@ def build_failure_groups_link(changelist: Any) -> FailureGroupsLink:
             continue
         # A subclass of the admin can add Django's field filters.
         name = getattr(spec, "parameter_name", None)
-        if isinstance(spec, CreationTimeFilter | JobAgeFilter) and spec.value() in PERIODS:
+        if isinstance(spec, JobAgeFilter) and spec.value() in PERIODS:
             period = str(spec.value())
         elif name == "task" and len(tasks) == 1:
             (params[name],) = tasks  # The groups need the path, but the list also accepts a name.
