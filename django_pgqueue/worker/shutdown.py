@@ -2,8 +2,8 @@
 
 `time_limits` lists all the steps from SIGTERM until the exit. The step numbers below refer to that list.
 
-Any thread may request a stop, and read `stopping`, `has_failed` and `has_timed_out`. The other methods belong to the
-worker loop's thread.
+Any thread may request a stop, record a failure, and read `stopping`, `has_failed` and `has_timed_out`. The other
+methods, and `request_while_idle()`, belong to the worker loop's thread.
 """
 
 from __future__ import annotations

@@ -28,7 +28,6 @@ class LoginCheck:
     registry: LeaseRegistry[ClaimedJob]
     shutdown: Shutdown
     refused_since: float | None = None  # In monotonic seconds.
-    gave_up: bool = False  # Whether this has stopped the worker.
     _check_at: float = 0.0
 
     @property
@@ -54,6 +53,6 @@ class LoginCheck:
             self.refused_since = time.monotonic()
             logger.warning("Pausing claims, %s", reason, extra=extra)
         elif time.monotonic() - since >= patience and not self.registry.has_unfinished_jobs:
-            self.gave_up = True
+            self.shutdown.record_failure()
             self.shutdown.request_with_timeout()
             run_in_threads(lambda: logger.error("Exiting, %s", reason, extra=extra), timeout=MAX_WAIT_SECONDS)

@@ -112,7 +112,7 @@ class ChildProcess:
             reason = f"job {job.lease.job_id} was asked to stop"
         elif message.needs_replacement:
             reason = f"job {job.lease.job_id} has left an atomic() block open"
-        if job.is_cleaning_up or self.phase is ChildPhase.KILLED:
+        if job.is_stopped_with_grace or self.phase is ChildPhase.KILLED:
             self.kill_because_of(job)  # The job's subprocesses must end before its outcome allows a retry.
         elif reason:
             self._change_phase(ChildPhase.RECYCLED)

@@ -85,9 +85,8 @@ class SignalBacklog:
     def __init__(self, channel: ipc.MessageChannel) -> None:
         self._channel = channel
         self.results: dict[LeaseKey, OutcomeSaveResult | None] = {}  # None until the outcome is saved.
-        self.last_progress_at = (
-            0.0  # When the child was last asked to send a job's signals, or has sent them.
-        )
+        # When the child was last asked to send a job's signals, or has sent them.
+        self.last_progress_at = 0.0
         self.has_slow_receiver = False
 
     @property
