@@ -26,9 +26,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
                LEAST(r.burst - LEAST(l.reserved_tokens, r.burst), l.tokens + r.rate * GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)) AS tokens
         FROM django_pgqueue_limitstate AS l
         CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
-                                   COALESCE(l.burst_override, CASE WHEN l.rate_override IS NULL THEN l.burst ELSE GREATEST(
-                                       NULLIF(l.burst, LEAST(ceil(l.rate / 20), 2147483647)),
-                                       LEAST(ceil(l.rate_override / 20), 2147483647)) END, 1)) AS given (concurrency, rate, burst)
+                                   COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
         CROSS JOIN LATERAL (SELECT given.concurrency, given.rate,
                                    CASE WHEN given.rate IS NOT NULL THEN given.burst END AS burst) AS r
         WHERE l.key = ANY (ARRAY(SELECT key FROM blocked_keys)::text[])

@@ -190,15 +190,30 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         ),
     )
 
-    def clean(self) -> dict[str, Any]:
-        """Clear a burst that only the previous rate needed. `set_limit()` stores the default burst of its `Rate`."""
-        cleaned_data: dict[str, Any] = super().clean() or self.cleaned_data
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         rate, burst = self.instance.rate_override, self.instance.burst_override
+        # `set_limit()` stores the default burst of its `Rate`.
         is_default = rate and burst != 1 and burst == get_default_rate_limit_burst(rate)
-        if is_default and "rate_override" in self.changed_data and "burst_override" not in self.changed_data:
-            cleaned_data["burst_override"] = None
-            self.changed_data.append("burst_override")
-        return cleaned_data
+        if is_default or burst == self._choose_burst(rate):
+            self.initial["burst_override"] = None
+
+    def get_changes(self) -> dict[str, Any]:
+        """Return the columns to save. A blank burst is stored as the value that the new rate needs."""
+        changes = {name: self.cleaned_data[name] for name in self.changed_data}
+        is_blank = changes.get("burst_override", self.initial["burst_override"]) is None
+        if is_blank and changes.keys() & {"rate_override", "burst_override"}:
+            changes["burst_override"] = self._choose_burst(self.cleaned_data["rate_override"])
+        return changes
+
+    def _choose_burst(self, rate: float | None) -> float | None:
+        """Return the burst for an overridden rate: its default, or a larger one that the task has chosen."""
+        if not rate:
+            return None
+        limit = self.instance
+        # The declared rate's default does not carry over, because it can be far too large for a slower rate.
+        is_chosen = limit.rate and limit.burst != get_default_rate_limit_burst(limit.rate)
+        return max(get_default_rate_limit_burst(rate), (is_chosen and limit.burst) or 1)
 
 
 class LimitChangeList(BoundedChangeList):
@@ -271,7 +286,7 @@ class LimitAdmin(StatusPageAdmin):
         self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
     ) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
-        if changes := {name: form.cleaned_data[name] for name in form.changed_data}:
+        if changes := form.get_changes():
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
@@ -284,9 +299,8 @@ def _attach_status_to_limits(limits: list[LimitRow]) -> list[LimitRow]:
     stalls = {stall.key: stall for stall in stalled}
     for limit, status in zip(limits, counted or fetch_limit_settings(keys, using=using), strict=True):
         limit.status, limit.stall = status, stalls.get(limit.key)
-        limit.is_overridden = (
-            limit.has_overrides
-        )  # Decide this now, because an invalid form changes the instance.
+        # Decide this now, because an invalid form changes the instance.
+        limit.is_overridden = limit.has_overrides
         limit.active = CappedCount(status.active if counted else None)
         limit.blocked = CappedCount(status.blocked if counted else None)
     return limits

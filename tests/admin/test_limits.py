@@ -202,6 +202,14 @@ def test_slower_rate_keeps_a_typed_burst_but_not_the_declared_default(superuser_
     assert save_overrides(superuser_client, rate_override="3/m") == "3/m, burst 7"
 
 
+def test_blank_burst_is_stored_for_workers_and_stays_blank(superuser_client: Client) -> None:
+    LimitState.objects.create(key=KEY, rate=500, burst=25)
+    save_overrides(superuser_client, rate_override="6/m")
+    assert LimitState.objects.get().burst_override == 1
+    assert save_overrides(superuser_client, rate_override="200/s") == "200/s, burst 10"
+    assert not get_form_data(superuser_client.get(PAGE)).get("burst_override")
+
+
 def test_rate_is_shown_as_typed_and_saved_only_if_edited(superuser_client: Client, blocked_job: Job) -> None:
     save_overrides(superuser_client, rate_override="100/m")
     assert get_form_data(superuser_client.get(PAGE))["rate_override"] == "100/m"
