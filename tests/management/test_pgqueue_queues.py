@@ -8,6 +8,8 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import operations
 from django_pgqueue.models import Queue
@@ -103,3 +105,17 @@ def test_invalid_argument_is_usage_error(args: list[str], message: str) -> None:
     with pytest.raises(CommandError, match=message.replace("*", r"\*")) as excinfo:
         run_command(*args)
     assert excinfo.value.returncode == 2
+
+
+def test_forced_pause_is_saved_before_any_job_is_read() -> None:
+    with CaptureQueriesContext(connection) as queries:
+        call_command("pgqueue", "queues", "pause", "default", "--force", stdout=StringIO())
+    statements = [query["sql"] for query in queries]
+    saved_at = next(i for i, sql in enumerate(statements) if "INSERT INTO" in sql and "pgqueue_queue" in sql)
+    assert not any("django_pgqueue_job" in sql for sql in statements[:saved_at])
+
+
+def test_pause_without_a_time_says_that_it_has_replaced_one() -> None:
+    assert "was paused until" not in run_command("pause", "default", "--until", "2h")
+    assert "Queue 'default' was paused until" in run_command("pause", "default")
+    assert "was paused until" not in run_command("pause", "default")

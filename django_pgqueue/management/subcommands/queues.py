@@ -13,6 +13,8 @@ from ... import operations
 from ...constants import ALL_QUEUES
 from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
+from ...models import Queue
+from ...models.querysets import HAS_ACTIVE_PAUSE
 from ...monitoring.health import QueueOverview
 from ...monitoring.overview import fetch_queue_overviews, is_queue_in_use
 from ...monitoring.queues import format_job_count
@@ -72,16 +74,15 @@ class Command(BasePgQueueCommand):
         with database_errors_as_command_error():
             enable_autocommit(using)
             try:
-                before = _change_queues(names, options, using)
+                replaced_ends = _change_queues(names, options, using)
             except (TypeError, ValueError) as error:
                 raise usage_error(str(error)) from None
             queues = _fetch_queues(names, using)
         self._print_table(queues)
-        for queue in before:
-            end = queue.status.resume_at
-            if action == "pause" and options["until"] is None and queue.status.has_pause and end:
+        if action == "pause" and options["until"] is None:
+            for name, end in replaced_ends:
                 self.stdout.write(
-                    f"Queue {queue.name!r} was paused until {format_datetime(end)}. It now stays paused until you"
+                    f"Queue {name!r} was paused until {format_datetime(end)}. It now stays paused until you"
                     " resume it. To set a time again, pass --until."
                 )
         for queue in queues:
@@ -116,20 +117,24 @@ def _add_force_option(action: CommandParser) -> None:
     )
 
 
-def _change_queues(names: list[str], options: dict[str, Any], using: str) -> list[QueueOverview]:
-    """Pause or resume the queues, and return their earlier state. All names are checked before the first change."""
+def _change_queues(names: list[str], options: dict[str, Any], using: str) -> list[tuple[str, Any]]:
+    """Pause or resume the queues, and return the names and resume times of the timed pauses that this has replaced.
+
+    All names are checked before the first change.
+    """
     operation: Callable[..., object] = operations.resume_queue
     if options["action"] == "pause":
         until = None if options["until"] is None else parse_future_time("--until", options["until"])
         operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
     for name in names:
         validate_queue_name(name)
-    before = _fetch_queues(names, using)
-    if not options["force"] and (problem := _describe_unknown_queues(before, using)):
+    if not options["force"] and (problem := _describe_unknown_queues(_fetch_queues(names, using), using)):
         raise usage_error(f"{problem} Nothing was changed. To use the name anyway, pass --force.")
+    timed = Queue.objects.using(using).filter(HAS_ACTIVE_PAUSE, name__in=names, resume_at__isnull=False)
+    replaced_ends = list(timed.order_by("name").values_list("name", "resume_at"))
     for name in names:
         operation(name, using=using)
-    return before
+    return replaced_ends
 
 
 def _fetch_queues(names: list[str], using: str) -> list[QueueOverview]:
