@@ -28,6 +28,7 @@ from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.crypto import salted_hmac
+from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeData, mark_safe
 from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
@@ -130,10 +131,11 @@ class Submission:
             url, added = signing.loads(note, salt=SALT)
         except signing.BadSignature:  # The view raised an exception.
             return _report_unknown_outcome(self._request)
-        if now - created_at > DOUBLE_CLICK_PERIOD:
+        if now - created_at > DOUBLE_CLICK_PERIOD:  # The old messages may no longer be true.
             messages.warning(
                 self._request, _("You have submitted this form before, so it did not act again.")
             )
+            return HttpResponseRedirect(url)
         pending = {str(each.message) for each in _peek_messages(self._request)}
         for level, text, is_html, extra_tags in added:
             if text not in pending:  # The first response may have stored its messages.
@@ -158,4 +160,6 @@ def _report_unknown_outcome(request: HttpRequest) -> HttpResponse:
         " changed before you try again."
     )
     messages.warning(request, text)
-    return HttpResponseRedirect(request.get_full_path())
+    form_url = request.headers.get("Referer", "")  # The URL of a button has no page.
+    is_safe = url_has_allowed_host_and_scheme(form_url, request.get_host(), request.is_secure())
+    return HttpResponseRedirect(form_url if is_safe else request.get_full_path())

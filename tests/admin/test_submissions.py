@@ -87,7 +87,8 @@ def test_late_repetition_says_that_it_did_not_act(superuser_client: Client) -> N
     data = get_form_data(superuser_client.get(ENQUEUE))
     superuser_client.post(ENQUEUE, data, follow=True)
     Event.objects.update(created_at=Event.objects.latest("pk").created_at - timedelta(minutes=1))
-    assert "did not act again" in get_messages(superuser_client.post(ENQUEUE, data, follow=True))[0]
+    (message,) = get_messages(superuser_client.post(ENQUEUE, data, follow=True))
+    assert "did not act again" in message
     HistoryRecordPruner(records=Event, using="default", keep=timedelta(seconds=30)).run_once()
     assert not Event.objects.exists()
 
@@ -101,6 +102,8 @@ def test_request_that_failed_after_acting_is_not_repeated(superuser_client: Clie
     assert (
         "has failed or is still running" in get_messages(superuser_client.post(ENQUEUE, data, follow=True))[0]
     )
+    assert superuser_client.post(ENQUEUE, data, headers={"Referer": "/admin/"}).url == "/admin/"
+    assert superuser_client.post(ENQUEUE, data, headers={"Referer": "//other.test/"}).url == ENQUEUE
     assert Job.objects.count() == 1
 
 
