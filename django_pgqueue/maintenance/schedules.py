@@ -74,7 +74,9 @@ class ScheduleCorrector:
                 extra=log_extra("schedules_corrected"),
             )
             # Set their first run times now, because a worker with --batch may have made its only pass already.
-            sum(iter(Scheduler(using=self.using).run_once, 0))
+            scheduler = Scheduler(using=self.using)
+            while scheduler.run_once():
+                pass
         return len(corrected)
 
     def _report_and_correct(self) -> tuple[list[str], bool]:
