@@ -139,10 +139,16 @@ def attach_later_steps(results: dict[int, OperationResult], step_ids: Collection
         results[job_id] = replace(results[job_id], later_steps=frozenset(step_ids))
 
 
-def collect_later_steps(step_ids: set[int], batch: Mapping[int, OperationResult]) -> None:
-    """Add a batch's later steps to those of the earlier batches, without the jobs that the batch itself has changed."""
+def collect_later_steps(
+    step_ids: set[int], batch: Mapping[int, OperationResult]
+) -> dict[int, OperationResult]:
+    """Add a batch's later steps to `step_ids`, and return its results to count. Each job is counted in only one place.
+
+    A selected job that an earlier batch has already changed as a later step remains a step, instead of being skipped.
+    """
     step_ids.update(*(result.later_steps for result in batch.values()))
     step_ids.difference_update(job_id for job_id, result in batch.items() if result.changed)
+    return {job_id: result for job_id, result in batch.items() if job_id not in step_ids}
 
 
 def summarize_operation_results(

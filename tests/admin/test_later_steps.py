@@ -88,3 +88,10 @@ def test_steps_after_a_running_job_are_not_reported_as_cancelled_yet(superuser_c
         "1 running job was asked to stop.",
         "1 later step will also be cancelled.",
     ]
+
+
+def test_selected_step_is_counted_once_across_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_pgqueue.operations.transitions.BATCH_SIZE", 4)
+    enqueue_chains("cancel")
+    result = operations.cancel(Job.objects.all())
+    assert (result.changed + len(result.later_steps), result.skipped) == (9, {})
