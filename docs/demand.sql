@@ -22,30 +22,41 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
     SELECT key FROM keys WHERE key IS NOT NULL
 ),
     rule AS MATERIALIZED (
-        SELECT l.key, r.concurrency, r.rate, r.burst, l.reserved_tokens,
+        SELECT l.key, r.concurrency, r.rate, r.burst, l.reserved_tokens, g.is_ordered, head.id AS head_id,
+               head.state = 'scheduled' AS is_held,
                LEAST(r.burst - LEAST(l.reserved_tokens, r.burst), l.tokens + r.rate * GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)) AS tokens
         FROM django_pgqueue_limitstate AS l
-        CROSS JOIN LATERAL (SELECT COALESCE(l.concurrency_override, l.concurrency), COALESCE(l.rate_override, l.rate),
-                                   COALESCE(l.burst_override, l.burst, 1)) AS given (concurrency, rate, burst)
-        CROSS JOIN LATERAL (SELECT given.concurrency, given.rate,
-                                   CASE WHEN given.rate IS NOT NULL THEN given.burst END AS burst) AS r
+        LEFT JOIN LATERAL (
+            SELECT j.id, j.state FROM django_pgqueue_job AS j
+            WHERE j.limit_key = l.key AND j.limit_concurrency = 0 AND j.awaits_prerequisites IS NULL
+              AND j.state IN ('scheduled', 'blocked', 'ready', 'running')
+            ORDER BY (-j.id) DESC LIMIT 1) AS head ON true
+        CROSS JOIN LATERAL (
+            SELECT COALESCE(l.concurrency_override, NULLIF(l.concurrency, 0)),
+                   COALESCE(l.rate_override, l.rate), COALESCE(l.burst_override, l.burst, 1),
+                   head.id IS NOT NULL OR l.concurrency = 0
+        ) AS g (concurrency, rate, burst, is_ordered)
+        CROSS JOIN LATERAL (
+            SELECT LEAST(g.concurrency, CASE WHEN g.is_ordered THEN 1 END) AS concurrency, g.rate,
+                   CASE WHEN g.rate IS NOT NULL THEN g.burst END AS burst) AS r
         WHERE l.key = ANY (ARRAY(SELECT key FROM blocked_keys)::text[])
     )
 , capacity AS MATERIALIZED (
-        SELECT rule.key, rule.rate, rule.tokens, rule.reserved_tokens, ready.count AS ready, free.max_new_ready,
-               rule.concurrency - active.count AS free_concurrency,
-               GREATEST(LEAST(free.max_new_ready, floor(rule.tokens + 0.000001), 1000), 0)::int
+        SELECT r.key, r.rate, r.tokens, r.reserved_tokens, ready.count AS ready, free.max_new_ready,
+               r.head_id, r.concurrency - active.count AS free_concurrency,
+               GREATEST(LEAST(free.max_new_ready, floor(r.tokens + 0.000001), 1000), 0)::int
                    AS unblock_count
-        FROM rule CROSS JOIN LATERAL (
+        FROM rule AS r CROSS JOIN LATERAL (
             SELECT count(*) FROM (
-                SELECT FROM django_pgqueue_job AS j WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key
-                LIMIT GREATEST(rule.concurrency, 0)) AS counted
+                SELECT FROM django_pgqueue_job AS j WHERE j.state IN ('ready', 'running') AND j.limit_key = r.key
+                LIMIT GREATEST(r.concurrency, 0)) AS counted
         ) AS active CROSS JOIN LATERAL (
             SELECT count(*) FILTER (WHERE j.state = 'ready') FROM django_pgqueue_job AS j
-            WHERE j.state IN ('ready', 'running') AND j.limit_key = rule.key AND rule.rate IS NOT NULL
+            WHERE j.state IN ('ready', 'running') AND j.limit_key = r.key AND r.rate IS NOT NULL
         ) AS ready CROSS JOIN LATERAL (
-            SELECT LEAST(rule.concurrency - active.count, floor(rule.burst) - ready.count) AS max_new_ready
-        ) AS free
+            SELECT CASE WHEN r.is_held THEN 0
+                        ELSE LEAST(r.concurrency - active.count, floor(r.burst) - ready.count) END
+        ) AS free (max_new_ready)
     )
 , waiting AS (
         -- Ready jobs.

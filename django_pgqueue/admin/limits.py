@@ -15,7 +15,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..conf import get_health_thresholds
-from ..constants import BURST, LIMIT_CONCURRENCY, State
+from ..constants import BURST, LIMIT_CONCURRENCY, ORDERED, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import LimitState
@@ -52,7 +52,7 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     if limit.active.value is None:
         return "cancelled", _("unknown"), ""
     counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
-    if status.is_full or status.next_token_in is not None:
+    if status.is_full or status.is_held or status.next_token_in is not None:
         return "attention" if status.blocked else "done", _("reached"), counts
     if status.active or status.blocked:
         return "done", _("busy"), counts
@@ -93,7 +93,11 @@ def declared_limit(limit: LimitRow) -> str:
 
     The values come from the newest job that uses the limit.
     """
-    return format_limit_rule(limit.concurrency, limit.rate, limit.burst) or display.EMPTY_VALUE
+    is_ordered = limit.concurrency == ORDERED
+    concurrency = None if is_ordered else limit.concurrency
+    return (
+        format_limit_rule(concurrency, limit.rate, limit.burst, is_ordered=is_ordered) or display.EMPTY_VALUE
+    )
 
 
 @admin.display(description=gettext_lazy("overridden by"))
@@ -111,6 +115,14 @@ def time_until_next_allowed_start(limit: LimitRow) -> str:
     """Show the time until the rate limit allows another job to start."""
     due = limit.status.next_token_in
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
+
+
+@admin.display(description=gettext_lazy("first in line"))
+def first_job_in_line(limit: LimitRow) -> str:
+    """Link to the job for which the other jobs of an ordered limit wait."""
+    if (job_id := limit.status.head_id) is None:
+        return display.EMPTY_VALUE
+    return display.render_link(display.admin_url("job_change", job_id), str(job_id))
 
 
 class HasOverrideFilter(ChoiceFilter):
@@ -255,6 +267,8 @@ class LimitAdmin(StatusPageAdmin):
     def build_status_page(self, request: HttpRequest, obj: LimitRow) -> StatusPage:
         """Return the limit's state and details."""
         counts = [active_job_count, blocked_job_count, time_until_next_allowed_start]
+        if obj.status.is_ordered:
+            counts.append(first_job_in_line)
         return StatusPage(
             title=_("Limit %(key)s") % {"key": obj.key},
             badge=limit_state(obj),

@@ -458,7 +458,7 @@ def find_hung_job_problems(
             kind=STALLED_LIMIT,
             subject=limit.key,
             text=describe_stalled_limit(limit),
-            hint=_suggest_fix_for_hung_job(limit.longest_running, using),
+            hint=_suggest_fix_for_stalled_limit(limit, using),
             job_id=limit.longest_running.job_id,
         )
     reported_ids = {limit.longest_running.job_id for limit in stalled_limits}
@@ -473,6 +473,15 @@ def find_hung_job_problems(
                 hint=_suggest_fix_for_hung_job(job, using),
                 job_id=job.job_id,
             )
+
+
+def _suggest_fix_for_stalled_limit(limit: StalledConcurrencyLimit, using: str) -> str:
+    if not limit.is_held:
+        return _suggest_fix_for_hung_job(limit.longest_running, using)
+    command = format_command(f"pgqueue jobs explain {limit.longest_running.job_id}", using)
+    return _("the job holds the limit while it waits to run; find out why: %(command)s") % {
+        "command": command
+    }
 
 
 def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:

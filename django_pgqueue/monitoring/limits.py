@@ -9,7 +9,7 @@ from datetime import timedelta
 from django.utils.translation import gettext as _
 
 from ..db.routing import get_queue_database
-from ..db.sql import fetch_all
+from ..db.sql import fetch_dicts
 from ..formatting import format_number
 from ..policies.limits import EFFECTIVE_LIMITS
 from .counts import count_jobs_by_limit
@@ -27,6 +27,9 @@ class LimitStatus:
     `active` counts the ready and running jobs, and `blocked` counts the jobs that are waiting for this limit.
     `next_token_in` is the time until the rate limit allows another start, or `None` if a start is allowed now or
     there is no rate limit.
+
+    `is_ordered` says whether the jobs run in the order of their IDs, and `head_id` is then the first job in line.
+    `is_held` is true while no job can be unblocked, because that job is scheduled for later.
     """
 
     key: str
@@ -36,6 +39,9 @@ class LimitStatus:
     active: int = 0
     blocked: int = 0
     next_token_in: timedelta | None
+    is_ordered: bool = False
+    head_id: int | None = None
+    is_held: bool = False
 
     @property
     def is_known(self) -> bool:
@@ -50,14 +56,16 @@ class LimitStatus:
     @property
     def rule(self) -> str:
         """A translated summary of the limit, such as "concurrency 2, 100/m, burst 5"."""
-        return format_limit_rule(self.concurrency, self.rate, self.burst)
+        return format_limit_rule(self.concurrency, self.rate, self.burst, is_ordered=self.is_ordered)
 
 
-def format_limit_rule(concurrency: int | None, rate: float | None, burst: float | None) -> str:
-    """Format a limit's concurrency, rate and burst for display. Return an empty string if it is unlimited."""
-    parts = (
-        [] if concurrency is None else [_("concurrency %(count)s") % {"count": format_number(concurrency)}]
-    )
+def format_limit_rule(
+    concurrency: int | None, rate: float | None, burst: float | None, *, is_ordered: bool = False
+) -> str:
+    """Format a limit's values for display. Return an empty string if it is unlimited."""
+    parts = [_("ordered")] if is_ordered else []
+    if concurrency is not None and not (is_ordered and concurrency == 1):
+        parts.append(_("concurrency %(count)s") % {"count": format_number(concurrency)})
     if rate is not None:
         parts.append(format_rate(rate))
         if burst is not None and burst != 1:
@@ -91,8 +99,9 @@ def format_rate(rate: float) -> str:
 # for a key that no worker has processed yet. Raw SQL shares the rule with the unblocking query. Takes no row locks.
 LIMIT_SETTINGS = f"""
     WITH {EFFECTIVE_LIMITS}
-    SELECT k.key, rule.concurrency, rule.rate, rule.burst,
-           CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END
+    SELECT k.key, rule.concurrency, rule.rate, rule.burst, rule.is_ordered IS TRUE AS is_ordered, rule.head_id,
+           rule.is_held IS TRUE AS is_held,
+           CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END AS next_token_in
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
     ORDER BY k.n
 """
@@ -100,11 +109,7 @@ LIMIT_SETTINGS = f"""
 
 def fetch_limit_settings(keys: Sequence[str], *, using: str) -> list[LimitStatus]:
     """Return the status of each limit without counting its jobs, so `active` and `blocked` are 0."""
-    rows = fetch_all(LIMIT_SETTINGS, {"keys": list(keys)}, using)
-    return [
-        LimitStatus(key=key, concurrency=concurrency, rate=rate, burst=burst, next_token_in=next_token_in)
-        for key, concurrency, rate, burst, next_token_in in rows
-    ]
+    return [LimitStatus(**row) for row in fetch_dicts(LIMIT_SETTINGS, {"keys": list(keys)}, using)]
 
 
 def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:

@@ -58,9 +58,12 @@ def _encode_option(value: object) -> Any:
         case Backoff():
             times = {"base": value.base.total_seconds(), "cap": value.cap.total_seconds()}
             return {**times, "factor": value.factor, "jitter": value.jitter}
-        case Limit(key=str(key), concurrency=concurrency, rate=rate):
+        case Limit(key=str(key), concurrency=concurrency, rate=rate, ordered=ordered):
             rate_values = rate and [rate.count, rate.per.total_seconds(), rate.burst]
-            return {"key": key, "concurrency": concurrency, "rate": rate_values}
+            values = {"key": key, "concurrency": concurrency, "rate": rate_values}
+            return (
+                {**values, "ordered": True} if ordered else values
+            )  # Older code skips a limit with this key.
     return None
 
 
@@ -80,8 +83,8 @@ def _decode_option(name: str, value: Any) -> Any:
         return None
 
 
-def _decode_limit(key: str, concurrency: int | None, rate: list[Any] | None) -> Limit:
+def _decode_limit(key: str, concurrency: int | None, rate: list[Any] | None, ordered: bool = False) -> Limit:
     if rate is None:
-        return Limit(key, concurrency)
+        return Limit(key, concurrency, ordered=ordered)
     count, seconds, burst = rate
-    return Limit(key, concurrency, Rate(count, timedelta(seconds=seconds), burst))
+    return Limit(key, concurrency, Rate(count, timedelta(seconds=seconds), burst), ordered)

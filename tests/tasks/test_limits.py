@@ -110,7 +110,7 @@ def test_limited_job_is_enqueued_as_blocked() -> None:
             {"rate": 5},
             r"^rate must be a Rate, not 5\. For example, use Rate\(100, per=timedelta\(minutes=1\)\)",
         ),
-        ({"limit": BANK, "concurrency": 1}, "uses a shared Limit[.] Set concurrency and rate on the Limit"),
+        ({"limit": BANK, "concurrency": 1}, "uses a shared Limit[.] Set concurrency, rate and ordered on"),
     ],
 )
 def test_invalid_limit_raises_at_task_definition(options: Any, message: str) -> None:

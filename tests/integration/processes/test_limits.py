@@ -123,3 +123,27 @@ def test_rate_limit_is_respected_when_delayed_jobs_finally_start(harness: Proces
     harness.worker("--concurrency", "4")
     harness.wait_all_done(8)
     assert_claims_are_spaced()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
+def test_ordered_keys_keep_their_order_when_a_worker_is_lost(
+    harness: ProcessHarness, is_killed: bool
+) -> None:
+    first = harness.worker("--lease", "2", "--concurrency", "4")
+    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_deliveries", 12)
+    harness.wait_note("hanging", count=2)
+    if is_killed:
+        first.kill()
+    else:
+        first.freeze()
+    harness.worker("--concurrency", "4")
+    harness.wait_all_done(25)
+    if not is_killed:
+        harness.open("resume")
+        first.thaw()
+        first.stop()
+        first.wait()
+    for endpoint in "ab":
+        numbers = [note["number"] for note in harness.notes("delivered") if note["endpoint"] == endpoint]
+        assert numbers == [*range(12)]

@@ -13,10 +13,9 @@ from django.dispatch import receiver
 
 from tests.integration.processes.notes import FILES, note, wait_for_gate
 
-__all__ = ["call_model", "fetch_page", "load_orders", "post", "save_items"]
+__all__ = ["call_model", "fetch_page", "load_orders", "save_items"]
 
 match_numbers = itertools.count(1)
-refused_ids = set()
 
 
 def pause_if_requested(step):
@@ -36,15 +35,6 @@ def pause_after_statement(execute, sql, params, many, context):
 def watch_statements(connection, **kwargs):
     if pause_after_statement not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, pause_after_statement)
-
-
-def post(url, body):
-    """Refuse every fifth event once in each worker."""
-    pause_if_requested("post()")
-    if body["data"] % 5 == 4 and body["id"] not in refused_ids:
-        refused_ids.add(body["id"])
-        raise ConnectionError
-    note("received", url=url, number=body["data"])
 
 
 def fetch_page(url):

@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-from datetime import timedelta
 from email import message_from_bytes, policy
-from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, call, patch
 
 import django
 import pytest
 from django.contrib.auth.models import AnonymousUser, User
-from django.db import connection, transaction
-from django.test.utils import CaptureQueriesContext, isolate_apps
-from django.utils import timezone
+from django.db import transaction
+from django.test.utils import isolate_apps
 
 from django_pgqueue import DoNotRetry, JobResult, JobTimeout, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
-from tests.integration.plans.explain import explain
 from tests.support.harness import ProcessHarness
 
 PAGE = (Path(__file__).parents[3] / "docs/recipes/failure-email.md").read_text()
@@ -164,43 +160,6 @@ def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     run_jobs(until_idle=True, raise_errors=True)
     assert shop.Customer.objects.filter(points=100).count() == 501
     assert shop.Backfill.objects.get().is_done
-
-
-@pytest.mark.essential
-def test_webhooks_resume_in_order_after_their_job_is_lost(open_recipe) -> None:
-    received = []
-    shop = open_recipe(
-        "docs/recipes/ordered-webhooks.md", post=lambda url, body: received.append(body["data"])
-    )
-    endpoint = shop.Endpoint.objects.create(url="https://example.com/")
-    for number in range(3):
-        shop.emit(endpoint.pk, number)
-    Job.objects.get().delete()
-    shop.Webhook.objects.update(created_at=timezone.now() - timedelta(days=2))
-    shop.resume_webhooks.enqueue()
-    shop.resume_webhooks.enqueue()
-    run_jobs(until_idle=True, raise_errors=True)
-    assert received == [0, 1, 2]
-
-
-@pytest.mark.slow
-def test_webhook_delivery_reads_neither_sent_events_nor_the_backlog(open_recipe) -> None:
-    shop = open_recipe("docs/recipes/ordered-webhooks.md", post=Mock())
-    endpoint, table = shop.Endpoint.objects.create(url="https://example.com/"), shop.Webhook._meta.db_table
-    with connection.cursor() as cursor:
-        cursor.execute(
-            f"INSERT INTO {table} (endpoint_id, body, created_at, is_sent)"
-            f" SELECT {endpoint.pk}, '1', now(), n <= 40000 FROM generate_series(1, 42000) AS n; ANALYZE {table}"
-        )
-    shop.deliver.enqueue(endpoint.pk)
-    with CaptureQueriesContext(connection) as queries:
-        shop.emit(endpoint.pk, 1)
-        run_jobs(raise_errors=True)
-    selects = [query["sql"] for query in queries if f'FROM "{table}"' in query["sql"]]
-    assert len(selects) == 3
-    for sql in selects:
-        plan = explain(partial(connection.cursor().execute, sql), using="default")
-        assert plan.buffers < 10 and plan.indexes == {"webhook_unsent"}, plan
 
 
 def test_summary_reports_failed_and_cancelled_pages(open_recipe) -> None:

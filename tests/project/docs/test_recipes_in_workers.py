@@ -10,10 +10,10 @@ from signal import SIGKILL, SIGSTOP, SIGTERM, Signals
 from typing import Any
 
 import pytest
-from django.db import connection, transaction
+from django.db import connection
 
 from django_pgqueue import operations
-from django_pgqueue.models import Failure, Job
+from django_pgqueue.models import Job
 from tests.support.harness import ProcessHarness, Worker
 
 from .blocks import ROOT
@@ -120,45 +120,6 @@ def test_backfill_can_be_stopped_during_a_batch_and_continued(open_recipe, harne
     shop.grant_points.enqueue()
     wait_until_idle(harness)
     assert Counter(shop.Customer.objects.values_list("points", flat=True)) == {100: 3200}
-
-
-@with_each_signal
-def test_first_copies_of_webhooks_arrive_in_order(open_recipe, harness, signal) -> None:
-    shop = open_recipe("docs/recipes/ordered-webhooks.md")
-    endpoints = [shop.Endpoint.objects.create(url=f"https://example.com/{name}") for name in "abcd"]
-
-    def emit(numbers: range) -> None:
-        for number in numbers:
-            for endpoint in endpoints:
-                shop.emit(endpoint.pk, number)
-
-    emit(range(15))
-    workers = []
-    for step in ("post()", 'UPDATE "shop_webhook"'):
-        workers.append(run_until(harness, step, count=3))
-        interrupt(harness, workers[-1], signal)
-    start_worker(harness)
-    emit(range(15, 25))
-    wait_until_idle(harness)
-    resume_stale_workers(harness, *workers)
-
-    for endpoint in endpoints:
-        numbers = [note["number"] for note in harness.notes("received") if note["url"] == endpoint.url]
-        assert list(dict.fromkeys(numbers)) == list(range(25))
-    assert Failure.objects.filter(exception_class__endswith="ConnectionError").exists()
-    assert not shop.Webhook.objects.filter(is_sent=False).exists()
-
-
-def test_webhook_emitted_while_last_job_completes_is_delivered(open_recipe, harness) -> None:
-    shop = open_recipe("docs/recipes/ordered-webhooks.md")
-    endpoint = shop.Endpoint.objects.create(url="https://example.com/")
-    shop.emit(endpoint.pk, 0)
-    with transaction.atomic():
-        shop.emit(endpoint.pk, 1)
-        start_worker(harness, "--lease", "60")
-        harness.wait(lambda: is_waiting_for_lock(harness) or "done" in harness.states(), harness.logs)
-    wait_until_idle(harness)
-    assert [note["number"] for note in harness.notes("received")] == [0, 1]
 
 
 @with_each_signal
