@@ -23,7 +23,7 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
 ),
     rule AS MATERIALIZED (
         SELECT l.key, r.concurrency, r.rate, r.burst, l.reserved_tokens, g.is_ordered, head.id AS head_id,
-               head.state = 'scheduled' AS is_held,
+               head.state = 'scheduled' OR l.paused_until > statement_timestamp() AS is_held,
                LEAST(r.burst - LEAST(l.reserved_tokens, r.burst), l.tokens + r.rate * GREATEST(extract(epoch FROM statement_timestamp() - l.refilled_at), 0)) AS tokens
         FROM django_pgqueue_limitstate AS l
         LEFT JOIN LATERAL (

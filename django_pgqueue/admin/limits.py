@@ -49,6 +49,10 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
         return "failed", _("stalled"), describe_stalled_limit(limit.stall)
     if status.concurrency == 0:
         return "scheduled", _("paused"), _("The concurrency is 0, so no job is unblocked.")
+    if status.paused_for is not None:
+        text = _("Job %(job)s has paused the limit, which resumes in %(time)s.")
+        parts = {"job": status.paused_by_job_id, "time": format_duration(status.paused_for)}
+        return "scheduled", _("paused"), text % parts
     if limit.active.value is None:
         return "cancelled", _("unknown"), ""
     counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
@@ -112,8 +116,8 @@ def overridden_by(limit: LimitRow) -> str:
 
 @admin.display(description=gettext_lazy("next start allowed"))
 def time_until_next_allowed_start(limit: LimitRow) -> str:
-    """Show the time until the rate limit allows another job to start."""
-    due = limit.status.next_token_in
+    """Show the time until the rate limit and any pause allow another job to start."""
+    due = max(filter(None, [limit.status.next_token_in, limit.status.paused_for]), default=None)
     return display.EMPTY_VALUE if due is None else _("in %(time)s") % {"time": format_duration(due)}
 
 

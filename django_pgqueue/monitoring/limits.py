@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_dicts
 from ..formatting import format_number
-from ..policies.limits import EFFECTIVE_LIMITS
+from ..policies.limits import EFFECTIVE_LIMITS, IS_LIMIT_PAUSED
 from .counts import count_jobs_by_limit
 
 
@@ -29,7 +29,8 @@ class LimitStatus:
     there is no rate limit.
 
     `is_ordered` says whether the jobs run in the order of their IDs, and `head_id` is then the first job in line.
-    `is_held` is true while no job can be unblocked, because that job is scheduled for later.
+    `is_held` is true while no job can be unblocked, because that job is scheduled for later or the limit is
+    paused. `paused_for` is the rest of the pause that the job `paused_by_job_id` has requested, or `None`.
     """
 
     key: str
@@ -42,6 +43,8 @@ class LimitStatus:
     is_ordered: bool = False
     head_id: int | None = None
     is_held: bool = False
+    paused_for: timedelta | None = None
+    paused_by_job_id: int | None = None
 
     @property
     def is_known(self) -> bool:
@@ -100,9 +103,11 @@ def format_rate(rate: float) -> str:
 LIMIT_SETTINGS = f"""
     WITH {EFFECTIVE_LIMITS}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst, rule.is_ordered IS TRUE AS is_ordered, rule.head_id,
-           rule.is_held IS TRUE AS is_held,
+           rule.is_held IS TRUE AS is_held, l.paused_until - statement_timestamp() AS paused_for, l.paused_by_job_id,
            CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END AS next_token_in
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
+    LEFT JOIN LATERAL (
+        SELECT * FROM django_pgqueue_limitstate AS l WHERE l.key = k.key AND {IS_LIMIT_PAUSED} LIMIT 1) AS l ON true
     ORDER BY k.n
 """
 

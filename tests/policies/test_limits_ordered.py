@@ -6,12 +6,13 @@ from datetime import timedelta
 from io import StringIO
 
 import pytest
+from django.contrib.admin.utils import quote
 from django.core.management import call_command
 from django.db.models.functions import Now
 
 from django_pgqueue import DoNotRetry, Limit, Rate, Retry, chain, group, operations, task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.models import Job, LimitState
+from django_pgqueue.models import Job
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.health import find_hung_job_problems
 from django_pgqueue.monitoring.stalls import fetch_stalled_limits
@@ -199,7 +200,7 @@ def test_job_that_holds_a_key_for_long_is_reported(is_running, admin_client) -> 
     assert (problem.subject, problem.job_id) == (KEY, first)
     assert ("waits to run" in problem.hint) is not is_running
 
-    page = admin_client.get(f"/admin/django_pgqueue/limitstate/{LimitState.objects.get().pk}/change/").text
+    page = admin_client.get(f"/admin/django_pgqueue/limitstate/{quote(KEY)}/change/").text
     assert "stalled" in page and "ordered" in page and f"/job/{first}/change/" in page
     assert "concurrency 0" not in page
 
