@@ -277,12 +277,19 @@ class QueueSelector:
             return {name: position for name, position in positions.items() if name == self._strict_order[-1]}
         return positions
 
-    def record_claim(self, leases: Sequence[Lease], requested: int, *, is_drained: bool = False) -> None:
+    def record_claim(
+        self, leases: Sequence[Lease], requested: int, *, is_drained: bool = False, took_turns: bool = False
+    ) -> None:
         """Update the queues that may have ready jobs, after a claim for `requested` jobs.
 
         `is_drained` means that the claim searched all its queues and still left a slot free.
         """
-        self._cursor.advance(leases, is_drained=is_drained)
+        in_order = leases
+        # A job that took a turn can be far behind jobs that are still ready.
+        if took_turns and not is_drained:
+            reordered = {lease.queue for lease in leases if lease.limit_key}
+            in_order = [lease for lease in leases if lease.queue not in reordered]
+        self._cursor.advance(in_order, is_drained=is_drained)
         if self._cursor.is_active:
             if is_drained:  # Until the next lookup, search only the queues where that is cheap.
                 self._candidates = set(self._cursor.get_claim_start_positions())

@@ -13,7 +13,7 @@ from django.dispatch import receiver
 
 from tests.integration.processes.notes import FILES, note, wait_for_gate
 
-__all__ = ["call_model", "fetch_page", "load_orders", "save_items"]
+__all__ = ["call_model", "fetch_page", "save_items"]
 
 match_numbers = itertools.count(1)
 
@@ -53,8 +53,3 @@ async def call_model(text):
     while not (FILES / "gate-answer").exists():
         await asyncio.sleep(0.2)
     return text.upper()
-
-
-def load_orders(tenant_id, path):
-    note("loading")
-    wait_for_gate("load")

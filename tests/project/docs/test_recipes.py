@@ -189,14 +189,6 @@ def test_slow_call_saves_its_answer(open_recipe) -> None:
     assert shop.Review.objects.get().summary == "Good"
 
 
-@pytest.mark.essential
-def test_only_own_backlog_lowers_priority_of_tenant(open_recipe) -> None:
-    shop = open_recipe("docs/recipes/tenant-fairness.md")
-    shop.import_orders.enqueue_many([(1, "orders.csv")] * 7)
-    results = [shop.enqueue_import(tenant_id, "orders.csv") for tenant_id in (1, 2)]
-    assert [Job.objects.get(pk=result.id).priority for result in results] == [-3, 0]
-
-
 @pytest.mark.compat
 def test_migrated_task_marks_its_record_after_a_timeout(open_recipe) -> None:
     model = Mock()

@@ -212,19 +212,3 @@ def test_200_slow_calls_share_few_connections(open_recipe, harness) -> None:
     assert all(review.summary == review.text.upper() for review in shop.Review.objects.all())
     assert len(harness.notes("called")) == 200
     assert "does not apply to tasks that run no query, or that return their connection" in worker.output
-
-
-def test_third_tenant_overtakes_two_backlogs(open_recipe, harness) -> None:
-    shop = open_recipe("docs/recipes/tenant-fairness.md")
-    for number in range(60):
-        for tenant_id in (1, 2):
-            shop.enqueue_import(tenant_id, f"{number}.csv")
-    # Real imports are too slow to be prefetched. Prefetch would claim the third job at any priority.
-    start_worker(harness, "--concurrency", "4", "--prefetch", "0", "--lease", "60")
-    harness.wait_note("loading", count=4)
-    job_id = int(shop.enqueue_import(3, "small.csv").id)
-    harness.wait(lambda: harness.job(job_id)["state"] != "blocked", "the third tenant's job is unblocked")
-    harness.open("load")
-    wait_until_idle(harness)
-    job = Job.objects.get(pk=job_id)
-    assert Job.objects.filter(started_at__gt=job.enqueued_at, started_at__lt=job.started_at).count() <= 4

@@ -1,0 +1,121 @@
+"""Tests for the turns that a task's limit keys take in a claim."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.models.functions import Now
+
+from django_pgqueue import task
+from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize, claim
+from django_pgqueue.policies import queues
+from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
+from tests.integration.plans.explain import explain
+from tests.support.concurrency import session
+from tests.support.jobs import new_job
+from tests.worker.batches import run_worker
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+started: list[str] = []
+
+
+@task(limit="{tenant}", concurrency=1)
+def import_orders(tenant: str) -> None:
+    started.append(tenant)
+
+
+@task
+def other() -> None: ...
+
+
+def new_ready_job(key: str, *, minutes: int, **columns: Any) -> int:
+    return new_job(limit_key=key, run_after=Now() - timedelta(minutes=minutes), **columns)
+
+
+def take_turns(size: ClaimSize | None = None, **options: Any) -> list[int]:
+    claim_filter = ClaimFilter(queues=["default"], takes_turns=True, **options)
+    return [lease.job_id for lease in claim(worker="A", claim_filter=claim_filter, size=size or ClaimSize())]
+
+
+@pytest.mark.essential
+def test_task_keeps_its_place_and_gives_it_to_the_key_that_has_waited_longest() -> None:
+    large, newer, small = (
+        new_ready_job("large", minutes=1),
+        new_job(task="other"),
+        new_ready_job("small", minutes=2),
+    )
+    assert [take_turns() for _ in range(4)] == [[small], [large], [newer], []]
+
+
+@pytest.mark.parametrize("columns", [{"task": "other"}, {"queue": "other"}, {"priority": -1}])
+def test_turns_stay_within_a_task_queue_and_priority(columns) -> None:
+    first = new_ready_job("large", minutes=1)
+    new_ready_job("small", minutes=2, **columns)
+    assert take_turns() == [first]
+
+
+def test_turns_skip_locked_jobs_and_those_that_the_claim_excludes() -> None:
+    new_ready_job("large", minutes=1)
+    small, locked = new_ready_job("small", minutes=2), new_ready_job("locked", minutes=3)
+    new_ready_job("crashing", minutes=4, needs_isolation=True)
+    with session() as second:
+        second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+        assert take_turns(ClaimSize(max_isolated=0), skip_tasks=["unknown"]) == [small]
+
+
+def test_claim_with_turns_fits_the_cache_of_psycopg() -> None:
+    sizes = []
+
+    def measure(execute: Any, sql: str, *args: Any) -> Any:
+        sizes.append(len(sql.encode()))
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(measure):
+        take_turns()
+    assert max(sizes) <= 4096
+
+
+def test_free_slot_goes_to_the_next_turn_when_prefetching_stops_early() -> None:
+    new_ready_job("large", minutes=1, has_rate_limit=True)
+    small = new_ready_job("small", minutes=2, has_rate_limit=True)
+    assert take_turns(ClaimSize(limit=10, free_slots=1)) == [small]
+
+
+@pytest.mark.parametrize("prefetch", ["0", "500"])
+@pytest.mark.parametrize("condition", ["normal", "cursor", "unknown task", "other jobs"])
+def test_small_tenant_does_not_wait_for_backlogs_on_a_busy_worker(condition, prefetch, monkeypatch) -> None:
+    if condition == "cursor":
+        monkeypatch.setattr(queues, "SLOW_LOOKUP_SECONDS", -1)
+        monkeypatch.setattr(queues.ClaimCursor, "queue_lookup_interval", 1)
+    elif condition == "unknown task":
+        monkeypatch.setattr(UnimportableTaskTracker, "get_skipped_tasks", lambda self: ["unknown"])
+    started.clear()
+    for tenant in "ab" * 15:
+        import_orders.enqueue(tenant)
+        if condition == "other jobs":
+            other.enqueue_many([(), ()])
+    import_orders.enqueue("small")
+    run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", prefetch)
+    assert len(started) == 31
+    assert started.index("small") <= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("analyze", ["before", "after"])
+def test_cost_of_a_turn_does_not_grow_with_the_backlog(analyze) -> None:
+    fill = """
+        INSERT INTO django_pgqueue_job (task, limit_key) SELECT 'import', 'key ' || n FROM generate_series(1, 30000) n;
+    """
+    finished = (
+        "INSERT INTO django_pgqueue_job (task, state) SELECT 'import', 'done' FROM generate_series(1, 5000);"
+    )
+    statistics = "ANALYZE django_pgqueue_job;"
+    with connection.cursor() as cursor:
+        cursor.execute(finished + (statistics + fill if analyze == "before" else fill + statistics))
+    for prepared in (False, True):
+        plan = explain(take_turns, using="default", prepared=prepared)
+        assert plan.buffers <= 100 and "pgqueue_job_turns" in plan.indexes, plan
