@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from random import Random
 from typing import Any
 from unittest import mock
 from zlib import crc32
@@ -12,7 +13,7 @@ from django.test import override_settings
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue import JobContext, task
+from django_pgqueue import JobContext, group, task
 from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.models import Prerequisite
 from django_pgqueue.monitoring import workflows
@@ -64,10 +65,51 @@ def test_results_match_a_direct_evaluation(backend: str, workflow: Workflow) -> 
     assert values == evaluate(workflow, [], can_run=True)
 
 
+def build_graph(seed: int) -> tuple[Workflow, list[int | None]]:
+    """Return a random acyclic graph, and each step's value, which is None if the step fails or is cancelled."""
+    random = Random(seed)
+    steps: list[Step] = []
+    values: list[int | None] = []
+    for _ in range(random.randint(2, 12)):
+        number, needs = (
+            random.randrange(10),
+            random.sample(range(len(steps)), random.randint(0, min(len(steps), 3))),
+        )
+        steps.append(combine.s(number).after(*(steps[index] for index in needs)))
+        inputs = [values[index] for index in needs]
+        values.append(checksum(number, *inputs) if number and None not in inputs else None)
+    return group(steps), values
+
+
+@pytest.mark.parametrize("backend", ["backend.PgQueueBackend", "testing.ImmediateBackend"])
+def test_results_of_random_graphs_match_a_direct_evaluation(backend: str) -> None:
+    with override_settings(TASKS={"default": {"BACKEND": f"django_pgqueue.{backend}"}}):
+        for seed in range(30):
+            workflow, expected = build_graph(seed)
+            results = workflow.enqueue()
+            if backend.endswith("PgQueueBackend"):
+                run_jobs()
+            values = [
+                None if each.status == TaskResultStatus.FAILED else each.return_value for each in results
+            ]
+            assert values == expected, f"seed {seed}"
+
+
+def test_stages_of_random_graphs_are_in_dependency_order() -> None:
+    for seed in range(30):
+        assert_stages_follow_dependencies(build_graph(seed)[0])
+
+
+@pytest.mark.parametrize("read_whole", [workflows.MAX_JOBS_READ_WHOLE, 0])
 @examples
 @given(workflow=WORKFLOWS)
+def test_connected_jobs_show_the_same_stages_in_dependency_order(read_whole: int, workflow: Workflow) -> None:
+    with mock.patch.object(workflows, "MAX_JOBS_READ_WHOLE", read_whole):
+        assert_stages_follow_dependencies(workflow)
+
+
 @mock.patch.object(workflows, "MAX_ADJACENT_STAGES", 100)
-def test_connected_jobs_show_the_same_stages_in_dependency_order(workflow: Workflow) -> None:
+def assert_stages_follow_dependencies(workflow: Workflow) -> None:
     ids = workflow.enqueue().ids
     dependencies = Prerequisite.objects.filter(job_id__in=ids).values_list("depends_on_id", "job_id")
     connected: dict[int, set[int]] = {}
