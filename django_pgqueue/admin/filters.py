@@ -21,7 +21,7 @@ from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models import Failure, Worker
 from ..models.failure import match_last_failure
-from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name
+from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name, match_workflow
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
 from ..monitoring.queues import get_configured_queue_names
 from .page_state import get_page_state
@@ -204,6 +204,18 @@ class ParentJobFilter(IdFilter):
         """Return the jobs that the selected job has enqueued."""
         pk = self.get_id()
         return queryset if pk is None else queryset.filter(match_indexed_header(PARENT_JOB_HEADER, pk))
+
+
+class WorkflowFilter(IdFilter):
+    """Filter jobs by their workflow."""
+
+    title = _("workflow")
+    parameter_name = "workflow"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the jobs of the selected workflow."""
+        pk = self.get_id()
+        return queryset if pk is None else queryset.filter(match_workflow(pk))
 
 
 class PaginationCursorFilter(IdFilter):

@@ -33,6 +33,7 @@ class EnqueueRequest(NamedTuple):
     replaces: bool | None = None
     awaits_prerequisites: bool | None = None  # The prerequisites are inserted in the same transaction.
     has_dependents: bool | None = None
+    workflow_id: int | None = None
 
     def __repr__(self) -> str:
         """Identify the task and queue without exposing the arguments."""
@@ -60,6 +61,7 @@ _SQL_TYPES = {
     "replaces": "boolean",
     "awaits_prerequisites": "boolean",
     "has_dependents": "boolean",
+    "workflow_id": "bigint",
 }
 # The fields that every statement stores in the column of the same name.
 COLUMN_FIELDS = tuple(name for name in _SQL_TYPES if name not in ("delay", "expires_in", "replaces"))

@@ -37,6 +37,7 @@ FILTER_OPTIONS = (
     "older_than",
     "finished_within",
     "unique_key",
+    "workflow",
     "where",
 )
 
@@ -72,6 +73,7 @@ def add_job_filter_options(parser: CommandParser, default_states: Sequence[State
         help="The maximum time since the job finished, such as 2h or 3d. Only for list, retry and delete.",
     )
     add("--unique-key", metavar="KEY", help="The job's unique key.")
+    add("--workflow", metavar="ID", help="The ID of the job's workflow, as shown by explain.")
     add(
         "--where",
         action="append",
@@ -122,6 +124,10 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
         if not (key and is_valid_postgres_text(key)):
             raise usage_error(f"--unique-key must be non-empty UTF-8 text, got {key!r}.")
         jobs = jobs.filter(unique_key=key)
+    if options["workflow"] is not None:
+        if (workflow_id := parse_row_id(options["workflow"])) is None:
+            raise usage_error(f"--workflow must be a workflow's ID, got {options['workflow']!r}.")
+        jobs = jobs.in_workflow(workflow_id)
     return jobs
 
 

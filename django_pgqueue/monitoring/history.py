@@ -70,6 +70,7 @@ _COLUMNS = (
     "max_attempts",
     "awaits_prerequisites",
     "limit_key",
+    "workflow_id",
     "enqueued_at",
     "run_after",
     "started_at",
@@ -94,6 +95,7 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
         is_queue_paused: bool
         queue_concurrency: int | None
         has_needs: bool
+        starts_workflow: bool
         known_headers: dict[str, object]
         child_ids: list[int]
         retry_refusal: str | None
@@ -294,6 +296,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         last_workers=LastArrayItems(F("worker_ids")),
         has_live_worker=HasLiveWorker("worker_ids"),
         is_queue_paused=Exists(pauses),
+        starts_workflow=Exists(Job.objects.filter(workflow_id=OuterRef("pk"))),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
         known_headers=JSONObject(

@@ -39,6 +39,7 @@ from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import EMPTY_VALUE, admin_url, render_link, truncate
 from . import actions
+from .workflows import build_workflow_context
 
 if TYPE_CHECKING:
     from ..rows import JobRow
@@ -97,6 +98,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         "parent_job": history.parent,
         "child_jobs": history.children,
         "child_jobs_url": admin_url("job_changelist", parent=job.pk) if history.has_more_children else "",
+        **build_workflow_context(history),
         "workflow": workflow,
         "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages]
         if workflow

@@ -202,6 +202,8 @@ def build_list_command(terms: SearchTerms, filters: Mapping[str, str], *, using:
             options.append(("--task", value))
         elif name == "exception_class":
             options.append(("--exception", value))
+        elif name == "workflow":
+            options.append(("--workflow", str(parse_row_id(value.strip()))))
         elif name == "parent":
             options.append(("--where", f"{PARENT_JOB_HEADER}={parse_row_id(value.strip())}"))
         else:
