@@ -11,9 +11,11 @@ from django.utils.translation import gettext as _
 
 from ...constants import UNFINISHED_STATES, State
 from ...db.routing import get_queue_database
+from ...db.sql import select_ids
 from ...formatting import format_number
 from ...monitoring.explain import JobHistory
 from ...monitoring.workflows import select_workflow_jobs
+from ...operations.workflows import cancel_workflow_jobs
 from ..confirmation import is_action_confirmed
 from ..display import admin_url, render_link
 from .actions import CANCEL, perform_job_action, render_job_confirmation
@@ -66,6 +68,8 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int)
         messages.error(request, text % {"command": f"pgqueue jobs cancel --workflow {workflow_id}"})
     elif is_action_confirmed(request):
         perform_job_action(request, CANCEL, ids)
+        # A job that has finished meanwhile may have added steps.
+        cancel_workflow_jobs(jobs.exclude(pk__in=select_ids(ids)), by=request.user.get_username())
     elif page := render_job_confirmation(
         job_admin,
         request,

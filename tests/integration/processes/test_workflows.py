@@ -43,3 +43,26 @@ def test_workflow_continues_after_worker_of_group_member_is_killed(harness: Proc
     harness.worker()
     harness.wait_note("collected", seconds=LEASE + 15)
     assert [entry["results"] for entry in harness.notes("collected")] == [[1, "second"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
+def test_workflow_grows_exactly_once_when_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
+    first = harness.worker("--lease", "2", "--concurrency", "1", "--prefetch", "0")
+    harness.enqueue(f"{WORKFLOW_TASKS}.start_crawl")
+    harness.wait_note("hanging")
+    if is_killed:
+        first.kill()
+    else:
+        first.freeze()
+    harness.worker("--pool", "processes", "--concurrency", "2")
+    harness.wait_note("collected", seconds=LEASE + 30)
+    if not is_killed:
+        harness.open("resume")
+        first.thaw()
+        first.stop()
+        first.wait()
+    pages = harness.sql("SELECT state, finished_at FROM django_pgqueue_job WHERE task LIKE %s", "%.crawl")
+    (summary,) = harness.sql("SELECT started_at FROM django_pgqueue_job WHERE task LIKE %s", "%.collect")
+    assert [page["state"] for page in pages] == ["done"] * 15
+    assert max(page["finished_at"] for page in pages) < summary["started_at"]

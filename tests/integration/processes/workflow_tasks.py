@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django_pgqueue import JobContext, chain, group, task
+from django_pgqueue.tasks.workflows import Workflow
 
 from .notes import note, wait_for_gate
 
@@ -46,3 +47,18 @@ def enqueue_many(flows: int) -> None:
 def enqueue_hanging() -> None:
     """Enqueue a group of which one member hangs."""
     group(member.s(1), hang_first.s()).then(collect.s()).enqueue()
+
+
+@task(takes_context=True)
+def crawl(context: JobContext, url: str) -> Workflow:
+    """Return two subpages, down to the fourth level. The first attempt of one page waits for a gate."""
+    if url == "ra" and context.generation == 1:
+        note("hanging")
+        wait_for_gate("resume")
+    return group(crawl.s(url + name) for name in "ab" if len(url) < 4)
+
+
+@task
+def start_crawl() -> Workflow:
+    """Return a workflow that collects the results of a crawl."""
+    return crawl.s("r").then(collect.s())

@@ -13,7 +13,7 @@ from django.dispatch import receiver
 
 from tests.integration.processes.notes import FILES, note, wait_for_gate
 
-__all__ = ["call_model", "fetch_page", "save_items"]
+__all__ = ["call_model"]
 
 match_numbers = itertools.count(1)
 
@@ -35,17 +35,6 @@ def pause_after_statement(execute, sql, params, many, context):
 def watch_statements(connection, **kwargs):
     if pause_after_statement not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, pause_after_statement)
-
-
-def fetch_page(url):
-    """Serve 36 pages: the root "r" has five subpages, and each of those has six."""
-    pause_if_requested("fetch_page()")
-    subpage_count = {1: 5, 2: 6, 3: 0}[len(url)]
-    return [url], [f"{url}{number}" for number in range(subpage_count)]
-
-
-def save_items(items):
-    pause_if_requested("save_items()")
 
 
 async def call_model(text):

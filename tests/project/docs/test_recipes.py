@@ -14,7 +14,7 @@ from django.contrib.auth.models import AnonymousUser, User
 from django.db import transaction
 from django.test.utils import isolate_apps
 
-from django_pgqueue import DoNotRetry, JobResult, JobTimeout, operations, task
+from django_pgqueue import JobResult, JobTimeout, operations, task
 from django_pgqueue.models import Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -160,17 +160,6 @@ def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     run_jobs(until_idle=True, raise_errors=True)
     assert shop.Customer.objects.filter(points=100).count() == 501
     assert shop.Backfill.objects.get().is_done
-
-
-def test_summary_reports_failed_and_cancelled_pages(open_recipe) -> None:
-    fetch_page = Mock(side_effect=[DoNotRetry("The page is gone."), ([], [])])
-    shop = open_recipe("docs/recipes/wait-for-child-jobs.md", fetch_page=fetch_page, save_items=Mock())
-    for url in ("cancelled", "failed", "done"):
-        shop.start_import(url)
-    assert operations.cancel(Job.objects.earliest("pk"))
-    run_jobs(until_idle=True)
-    summaries = Job.objects.filter(task="shop.tasks.send_summary").order_by("pk")
-    assert [job.payload["kwargs"]["is_complete"] for job in summaries] == [False, False, True]
 
 
 def test_expiry_does_not_replace_answer(open_recipe) -> None:

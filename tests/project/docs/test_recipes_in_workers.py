@@ -122,29 +122,6 @@ def test_backfill_can_be_stopped_during_a_batch_and_continued(open_recipe, harne
     assert Counter(shop.Customer.objects.values_list("points", flat=True)) == {100: 3200}
 
 
-@with_each_signal
-def test_one_summary_follows_all_pages(open_recipe, harness, signal) -> None:
-    shop = open_recipe("docs/recipes/wait-for-child-jobs.md")
-    pages = Job.objects.filter(task="shop.tasks.import_page")
-    summaries = Job.objects.filter(task="shop.tasks.send_summary")
-    waiter = Job.objects.filter(task="shop.tasks.finish_import")
-    shop.start_import("r")
-    workers = []
-    for step in ("fetch_page()", "save_items()"):
-        workers.append(run_until(harness, step, count=2))
-        skip_delays()
-        harness.wait(lambda: waiter.get().state in ("scheduled", "done"), harness.logs)
-        interrupt(harness, workers[-1], signal)
-
-    start_worker(harness)
-    harness.wait(lambda: skip_delays() or summaries.exists(), harness.logs)
-    wait_until_idle(harness)
-    resume_stale_workers(harness, *workers)
-    summary = summaries.get()
-    assert summary.payload["kwargs"] == {"is_complete": True}
-    assert pages.filter(finished_at__lt=summary.enqueued_at).count() == pages.count() == 36
-
-
 def get_processed_refunds() -> list[list[Any]]:
     return sorted(job.payload["args"] for job in Job.objects.filter(task="shop.tasks.process_refund"))
 
