@@ -66,3 +66,25 @@ def test_workflow_grows_exactly_once_when_a_worker_is_lost(harness: ProcessHarne
     (summary,) = harness.sql("SELECT started_at FROM django_pgqueue_job WHERE task LIKE %s", "%.collect")
     assert [page["state"] for page in pages] == ["done"] * 15
     assert max(page["finished_at"] for page in pages) < summary["started_at"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
+def test_workflow_is_undone_once_when_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
+    first = harness.worker("--lease", "2")
+    harness.enqueue(f"{WORKFLOW_TASKS}.enqueue_compensated")
+    harness.wait_note("hanging")
+    if is_killed:
+        first.kill()
+    else:
+        first.freeze()
+    harness.worker("--lease", "2", "--pool", "processes", "--concurrency", "2")
+    expected = {"done": 4, "failed": 1, "cancelled": 1}
+    harness.wait(lambda: harness.states() == expected, harness.logs, 60)
+    if not is_killed:
+        harness.open("resume")
+        first.thaw()
+        first.stop()
+        first.wait()
+    assert harness.states() == expected
+    assert [entry["flow"] for entry in harness.notes("collected")] == [-1]

@@ -62,3 +62,17 @@ def crawl(context: JobContext, url: str) -> Workflow:
 def start_crawl() -> Workflow:
     """Return a workflow that collects the results of a crawl."""
     return crawl.s("r").then(collect.s())
+
+
+@task(max_attempts=1)
+def hang() -> None:
+    """Wait for a gate, in the job's only attempt."""
+    note("hanging")
+    wait_for_gate("resume")
+
+
+@task
+def enqueue_compensated() -> None:
+    """Enqueue a workflow with a job that fails if its worker is lost."""
+    first = member.s(1)
+    group(first, hang.s().after(first)).then(member.s(2)).enqueue(on_failure=collect.s(-1))

@@ -1,0 +1,145 @@
+"""Tests for `Workflow.enqueue(on_failure=…)`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from decimal import Decimal
+from random import Random
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection
+
+from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring.workflows import get_workflow_progress
+from django_pgqueue.policies.compensation import REFUSE_RETRIES
+from django_pgqueue.testing import run_jobs
+from tests.policies.test_growth import run  # noqa: F401
+from tests.policies.test_limits_ordered import explain
+from tests.support.concurrency import DatabaseThread
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+calls: list[Any] = []
+
+
+@task(takes_context=True)
+def work(context, name: str) -> None:
+    calls.append(name)
+    if name == "fails" and context.generation == 1:
+        raise DoNotRetry
+
+
+@task
+def undo(value: Any = "undo") -> None:
+    calls.append(value)
+
+
+@task
+def grow() -> Any:
+    return group(work.s("fails"), work.using(run_after=timedelta(hours=1)).s("slow")).then(work.s("never"))
+
+
+@task
+def grow_at_random(seed: int, depth: int) -> Any:
+    """Fail, or return a random graph of such jobs."""
+    random = Random(seed)
+    calls.append("fails" if (has_failed := random.random() < 0.1) else "works")
+    if has_failed:
+        raise DoNotRetry
+    steps: list[Any] = []
+    for _ in range(random.randint(0, 3) if depth else 0):
+        needs = random.sample(steps, random.randint(0, len(steps)))
+        steps.append(grow_at_random.s(random.getrandbits(30), depth - 1).after(*needs))
+    return chain(*steps) if steps and random.random() < 0.5 else group(steps)
+
+
+@pytest.fixture(autouse=True)
+def _clear_calls() -> None:
+    calls.clear()
+
+
+@pytest.mark.essential
+def test_step_runs_once_after_all_jobs_with_its_own_arguments(run) -> None:  # noqa: F811
+    value = {"b": Decimal("1.5"), "a": 1}
+    results = group(work.s("fails"), work.s("fails"), chain(work.s("a"), work.s("b"))).enqueue(
+        on_failure=undo.s(value)
+    )
+    run()
+    assert calls[4:] == [value] and list(calls[4]) == ["b", "a"]
+    assert len(results) == 4 and get_workflow(results.workflow_id).counts == {"failed": 2, "done": 2}
+
+
+def test_successful_workflow_is_not_undone(run) -> None:  # noqa: F811
+    async_to_sync(chain(work.s("a")).aenqueue)(on_failure=undo.s())
+    run()
+    assert calls == ["a"] and not Job.objects.unfinished().exists()
+
+
+def test_step_waits_for_a_returned_branch_that_outlasts_the_failure() -> None:
+    chain(grow.s()).enqueue(on_failure=undo.s())
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+    assert calls == ["fails"]
+    operations.run_now(Job.objects.filter(task=work.module_path))
+    run_jobs(until_idle=True)
+    assert calls == ["fails", "slow", "undo"]
+
+
+@pytest.mark.parametrize("stop", [lambda pk: get_workflow(pk).cancel(), operations.delete])
+def test_cancelled_or_deleted_job_is_undone(stop) -> None:
+    stop(chain(work.s("a")).enqueue(on_failure=undo.s()).workflow_id)
+    run_jobs(until_idle=True)
+    assert calls == ["undo"]
+
+
+def test_no_job_can_be_retried_afterwards() -> None:
+    results = chain(work.s("a"), work.s("fails"), work.s("b")).enqueue(on_failure=undo.s())
+    run_jobs(until_idle=True)
+    for job in Job.objects.exclude(task=undo.module_path):
+        assert not operations.retry(job.pk)
+    assert "The on_failure step of its workflow has been enqueued" in explain(results[1].id)
+    assert len(get_workflow_progress(results.ids[0], using="default").stages) == 3
+
+
+def test_retry_that_commits_before_the_rows_are_locked_prevents_the_step() -> None:
+    results = chain(work.s("fails")).enqueue(on_failure=undo.s())
+
+    def retry_first(execute: Any, sql: str, *args: Any) -> Any:
+        if sql == REFUSE_RETRIES:
+            assert DatabaseThread(lambda: operations.retry(results.ids[0])).result()
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(retry_first):
+        assert len(run_jobs().snoozed) == 1
+    assert "retry_refusal" not in Job.objects.get(pk=results.ids[0]).payload
+    run_jobs(until_idle=True)
+    assert calls == ["fails", "fails"] and not Job.objects.unfinished().exists()
+
+
+def test_unsuitable_step_is_refused_before_any_query(django_assert_num_queries) -> None:
+    first = work.s("a")
+    for on_failure, error, message in (
+        (undo, TypeError, r"Use undo.s\(\)"),
+        (chain(undo.s()), TypeError, "must be a step"),
+        (undo.s().after(first), TypeError, "cannot use after"),
+        (undo.using(unique_key="k").s(), InvalidTask, "unique_key"),
+    ):
+        with django_assert_num_queries(0), pytest.raises(error, match=message):
+            chain(first).enqueue(on_failure=on_failure)
+
+
+@pytest.mark.slow
+def test_random_growing_graphs_are_undone_last_and_only_after_a_failure(run) -> None:  # noqa: F811
+    outcomes = set()
+    for seed in range(25):
+        calls.clear()
+        results = chain(grow_at_random.s(seed, 2)).enqueue(on_failure=undo.s())
+        while run() or operations.run_now(Job.objects.filter(state="scheduled")):
+            pass
+        assert get_workflow(results.workflow_id).is_finished, f"seed {seed}"
+        assert calls.count("undo") == ("fails" in calls) and "undo" not in calls[:-1], f"seed {seed}"
+        outcomes.add("undo" in calls)
+    assert outcomes == {True, False}
