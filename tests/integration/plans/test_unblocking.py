@@ -3,6 +3,7 @@
 import pytest
 from django.db import connection
 
+from django_pgqueue.constants import ORDERED
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.models import LimitState
@@ -83,3 +84,23 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
             scanned = {node["Relation Name"] for node in plan.nodes() if node["Node Type"] == "Seq Scan"}
             assert scanned <= {"django_pgqueue_limitstate"}  # which is small
     assert len(unblock_jobs(["crowded"], using="default").jobs) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("analyze", ["before", "after"])
+def test_cost_of_unblocking_an_ordered_key_does_not_grow_with_its_backlog(analyze: str) -> None:
+    fill = f"""
+        INSERT INTO django_pgqueue_job (task, state, limit_key, limit_concurrency, priority)
+        SELECT 'deliver', 'blocked', 'key ' || n / 15001, {ORDERED}, n % 3 FROM generate_series(1, 30000) AS n;
+    """
+    finished = (
+        "INSERT INTO django_pgqueue_job (task, state) SELECT 'deliver', 'done' FROM generate_series(1, 5000);"
+    )
+    statistics = "ANALYZE django_pgqueue_job;"
+    with connection.cursor() as cursor:
+        cursor.execute(finished + (statistics + fill if analyze == "before" else fill + statistics))
+    update_limit_settings_from_jobs(["key 1"], using="default")
+    for prepared in (False, True):
+        plan = get_plan(UNBLOCK_JOBS, ["key 1"], prepared=prepared)
+        assert plan.buffers <= 150 and "pgqueue_job_ordered" in plan.indexes, plan

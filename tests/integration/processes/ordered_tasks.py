@@ -1,10 +1,10 @@
-"""Tasks whose limit keys are ordered."""
+"""Tasks whose limit keys are ordered or paused."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 
-from django_pgqueue import JobContext, Retry, task
+from django_pgqueue import JobContext, Retry, Snooze, task
 
 from .notes import note, wait_for_gate
 
@@ -26,3 +26,16 @@ def enqueue_deliveries(count: int) -> None:
     """Enqueue `count` jobs for each of two endpoints, with rising priorities."""
     for number in range(count):
         deliver.using(priority=number).enqueue_many([("a", number), ("b", number)])
+
+
+@task(concurrency=1)
+def call_banned_api() -> None:
+    """Pause the task's limit for an hour."""
+    note("called")
+    raise Snooze(timedelta(hours=1), pause_limit=True)
+
+
+@task
+def enqueue_banned_calls() -> None:
+    """Enqueue three jobs that share a limit."""
+    call_banned_api.enqueue_many([()] * 3)

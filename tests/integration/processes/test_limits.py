@@ -147,3 +147,14 @@ def test_ordered_keys_keep_their_order_when_a_worker_is_lost(
     for endpoint in "ab":
         numbers = [note["number"] for note in harness.notes("delivered") if note["endpoint"] == endpoint]
         assert numbers == [*range(12)]
+
+
+@pytest.mark.slow
+def test_pause_outlasts_the_worker_that_saved_it(harness: ProcessHarness) -> None:
+    first = harness.worker("--pool", "processes", "--concurrency", "2")
+    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_banned_calls")
+    expected = {"done": 1, "scheduled": 1, "blocked": 2}
+    harness.wait(lambda: harness.states() == expected, harness.logs)
+    first.kill()
+    assert harness.worker("--batch", wait=False).wait() == 0
+    assert (harness.states(), len(harness.notes("called"))) == (expected, 1)

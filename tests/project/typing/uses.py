@@ -16,6 +16,7 @@ from django_pgqueue import (
     Step,
     Workflow,
     chain,
+    get_workflow,
     group,
     step,
     task,
@@ -126,6 +127,10 @@ async def valid_usage(context: JobContext) -> None:
     assert_type(group(chain(add.s(number), clear.s()) for number in range(10)), Workflow)
     assert_type(group([add.s(1), add.s(2).then(clear.s())]), Workflow)
     assert_type(add.s(1).then(clear.s(), group([add.s(2)]), run_anyway=False), Workflow)
+    assert_type(add.s(1).after(add.s(2), clear.s()), Step)
+    assert_type(chain(add.s(1)).enqueue(on_failure=clear.s()).workflow_id, int | None)
+    assert_type(get_workflow(context.workflow_id).counts["done"], int)
+    task(limit=Limit("line", ordered=True))(clear.func)
     print(chain(add.s(1)).enqueue().last.return_value)  # noqa: T201
     print([result.id async for result in await chain(add.s(1)).aenqueue()])  # noqa: T201
     print(context.results, await context.aresults())  # noqa: T201
@@ -168,6 +173,9 @@ async def invalid_usage(context: JobContext) -> None:
     clear.using(schedule=Every(HOUR))
     add.s("1")
     chain(5)
+    add.s(1).after(5)
+    chain(add.s(1)).enqueue(on_failure=5)
+    task(ordered="tenant")
     group([5])
     chain(add.s(1)).then(add.s(2), run_anyway="go")
     from django_pgqueue import Snoze  # noqa: F401
