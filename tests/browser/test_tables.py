@@ -33,7 +33,11 @@ def long_names(sample_incident: Incident) -> None:
     Failure.objects.update(exception_class="billing." + "Unavailable" * 6)
 
 
-def test_no_table_is_clipped_at_1280_pixels(long_names: None, checker: PageChecker) -> None:
+@pytest.mark.parametrize("language", ["en", "de"])
+def test_no_table_is_clipped_at_1280_pixels(
+    long_names: None, checker: PageChecker, settings: Any, language: str
+) -> None:
+    settings.LANGUAGE_CODE = language
     checker.page.set_viewport_size({"width": 1280, "height": 800})
     clipped = {}
     for url in ("", "taskstats/", "failure/groups/", "failure/", "rejection/", "queue/"):
