@@ -12,6 +12,7 @@ from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
 from django.utils import dateparse
+from django.utils.translation import gettext as _
 
 from .constants import RATE_COUNT, RATE_PER
 
@@ -27,7 +28,7 @@ _UNITS = {
     for name in (unit, unit.removesuffix("s"), *short_names)
 }
 _DURATION_TERM = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?) *([A-Za-z]*) *")
-_RATE = re.compile(r"([0-9]{1,13}(?:\.[0-9]{1,12})?)(?: ?(?:/|per ) ?(.+))?", re.IGNORECASE)
+_RATE = re.compile(r"([0-9]{1,13}(?:[.,][0-9]{1,12})?)(?: ?(?:/|per ) ?(.+))?", re.IGNORECASE)
 # Python's own parser reads "10.30" as a fraction, "10-15" as a UTC offset, and any character as the separator.
 _DATETIME = re.compile(
     r"[\dW-]{7,10}(?:[T ]\d\d?(?::?\d\d(?::?\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?\d\d)?)?|Z)?)?", re.ASCII
@@ -58,10 +59,14 @@ def parse_duration(text: str) -> timedelta:
 def parse_rate(text: str) -> float:
     """Parse a rate such as "100/m", "5/10s" or "3 per hour" into starts per second. A bare number is per second."""
     if not (match := _RATE.fullmatch(" ".join(text.split()))):
-        raise ValueError("it is not a number, a slash and a period")
-    count, period = float(match[1]), match[2] or "s"
+        raise ValueError(_("it is not a number, a slash and a period"))
+    if re.fullmatch(
+        r"[1-9][0-9]{0,2}[.,][0-9]{3}", match[1]
+    ):  # Languages disagree about "1.000" and "1,000".
+        raise ValueError(_("write the number without a thousands separator"))
+    count, period = float(match[1].replace(",", ".")), match[2] or "s"
     if not count:
-        raise ValueError("it must be more than zero")
+        raise ValueError(_("it must be more than zero"))
     per = parse_duration(period if period[0].isdigit() else f"1{period}")
     if not RATE_PER.contains(per):
         raise ValueError(f"the period must be from one millisecond to {RATE_PER.maximum.days} days")

@@ -95,6 +95,8 @@ def test_unknown_time_zone_names_the_nearest(typed, nearest):
         (" 3 per Hour", 3 / 3600),
         ("5 / 10s", 0.5),
         ("1.5/s", 1.5),
+        ("1,5/s", 1.5),
+        ("0.125/s", 0.125),
         ("500", 500),
         ("1/7d", 1 / 604800),
     ],
@@ -108,7 +110,8 @@ def test_rate_is_parsed_and_survives_formatting(text: str, rate: float) -> None:
     [
         ("0/m", "more than zero"),
         ("-1", "not a number"),
-        ("1,000/m", "not a number"),
+        ("1,000/m", "thousands separator"),
+        ("1.000/h", "thousands separator"),
         ("5/M", "months"),
         ("5/month", "not one of the units"),
         ("5/0s", "the period must be"),

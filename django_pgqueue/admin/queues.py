@@ -309,6 +309,8 @@ class QueueAdmin(StatusPageAdmin):
         else:
             data = request.POST.copy()
             data["is_paused"], data["initial-is_paused"] = str(is_paused), str(not is_paused)
+            if not is_paused:  # A resume time no longer matters.
+                data["resume_at_0"] = data["resume_at_1"] = ""
             request.POST = data  # type: ignore[assignment]
             form = self.get_form(request, queue, change=True)(data, instance=queue)
             if not form.is_valid():

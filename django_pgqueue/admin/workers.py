@@ -148,6 +148,7 @@ def _confirm_drain(
         title=_("Drain"),
         question=question % {"count": format_number(len(workers))},
         notes=[
+            display.truncate(", ".join(worker.pk for worker in workers), 500),
             effect % {"timeout": format_duration(SHUTDOWN_TIMEOUT.default)},
             jobs % {"count": format_number(running)},
         ],

@@ -87,10 +87,12 @@ def format_failure_cause(exception_class: str, kind: str) -> str:
 _NEWEST_FAILURES = """
     SELECT id, job_id, created_at, kind, task, exception_class FROM django_pgqueue_failure
     WHERE id < %(before)s ORDER BY id DESC LIMIT %(most)s"""
-# A period of NULL has no start. The scalar subquery looks up each job by its primary key, and cannot become a join.
+# A period of NULL has no start, and a task's short name matches as in `match_path_or_name()`.
+# The scalar subquery looks up each job by its primary key, and cannot become a join.
 _IS_IN_PERIOD = "(%(over)s::interval IS NULL OR created_at > statement_timestamp() - %(over)s::interval)"
 _IS_SELECTED = f"""{_IS_IN_PERIOD}
-    AND (%(task)s::text IS NULL OR task = %(task)s)
+    AND (%(task)s::text IS NULL OR task = %(task)s
+         OR (strpos(%(task)s, '.') = 0 AND right(task, length(%(task)s) + 1) = '.' || %(task)s))
     AND (%(exception_class)s::text IS NULL OR exception_class = %(exception_class)s)
     AND (%(kind)s::text IS NULL OR kind = %(kind)s)
     AND (%(queue)s::text IS NULL OR (SELECT queue FROM django_pgqueue_job WHERE id = job_id) = %(queue)s)"""

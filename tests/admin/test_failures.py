@@ -175,6 +175,8 @@ def test_retrying_failure_group_requires_permissions(
         assert client.get(GROUPS).status_code == (200 if "view_failure" in permissions else 403)
     assert get_retry_urls(make_staff_client("view_failure", "view_job").get(GROUPS)) == []
     assert authorized_client.get(address).url == GROUPS
+    filtered = get_retry_urls(authorized_client.get(f"{GROUPS}?over=24h"))[0]
+    assert authorized_client.get(filtered).url == f"{GROUPS}?over=24h"
     assert Job.objects.filter(state="ready").count() == 0
     authorized_client.post(address, {"post": "yes"})
     assert Job.objects.filter(state="ready").count() == 3

@@ -14,7 +14,7 @@ from django.test import Client
 from django_pgqueue.admin.jobs.job_list import build_oldest_waiting_url
 from django_pgqueue.models import Job, Rejection
 from tests.admin.factories import CONNECTION_ERROR, create_failure
-from tests.admin.helpers import Staff, get_page_text
+from tests.admin.helpers import Staff
 from tests.admin.paths import FAILURES, GROUPS, JOBS
 
 MakeJob = Callable[..., Job]
@@ -119,26 +119,31 @@ def test_exception_filter_matches_the_latest_failure_and_needs_permission(
 
 
 @pytest.mark.parametrize(
-    ("url", "expected", "ignored"),
+    ("url", "expected"),
     [
-        (f"{JOBS}?state=failed", "over=all", ""),
+        (f"{JOBS}?state=failed", "over=all"),
         (
             f"{JOBS}?state=failed&age=24h&queue=default&task=send_receipt&exception_class={CONNECTION_ERROR}",
-            f"over=24h&queue=default&task={TASK}&exception_class={CONNECTION_ERROR}",
-            "",
+            f"over=24h&queue=default&task=send_receipt&exception_class={CONNECTION_ERROR}",
         ),
-        (f"{JOBS}?state=failed&age=over-1h&worker=a&q=x", "over=all", "search, age, worker"),
-        (f"{FAILURES}?over=24h&kind=error&task={TASK}", f"over=24h&kind=error&task={TASK}", ""),
+        (f"{FAILURES}?over=24h&kind=error&task={TASK}", f"over=24h&kind=error&task={TASK}"),
     ],
 )
-def test_group_link_keeps_the_filters_or_says_which_it_drops(
-    url: str, expected: str, ignored: str, superuser_client: Client, make_job: MakeJob
+def test_group_link_keeps_the_filters(
+    url: str, expected: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     create_failure(make_job("failed", finished_at=Now() - HOUR))
-    response = superuser_client.get(url)
-    path, _mark, query = find_link(response, "Group by cause").partition("?")
+    link = find_link(superuser_client.get(url), "Group by cause")
+    path, _mark, query = link.partition("?")
     assert (path, QueryDict(query)) == (GROUPS, QueryDict(expected))
-    assert "".join(re.findall(r"ignore these filters: (.*?)\.", get_page_text(response))) == ignored
+    assert [row.failed for row in superuser_client.get(link).context["rows"]] == [1]
+
+
+@pytest.mark.parametrize("query", ["age=over-1h", "worker=a", "q=x"])
+def test_group_link_is_not_offered_beside_a_filter_that_it_would_drop(
+    query: str, superuser_client: Client
+) -> None:
+    assert "Group by cause" not in superuser_client.get(f"{JOBS}?state=failed&{query}").text
 
 
 def test_oldest_wait_card_leads_to_the_oldest_job(superuser_client: Client, make_job: MakeJob) -> None:

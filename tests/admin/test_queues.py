@@ -144,6 +144,14 @@ def test_past_resume_time_is_refused_and_keeps_the_pause(superuser_client):
     assert is_paused("default")
 
 
+def test_resume_button_ignores_a_typed_resume_time(superuser_client):
+    operations.pause_queue("default")
+    form_data = get_form_data(superuser_client.get(f"{QUEUES}default/change/"))
+    form_data |= {"resume_at_0": "2100-01-31", "resume_at_1": "08:00"}
+    assert superuser_client.post(f"{QUEUES}default/resume/", form_data).status_code == 302
+    assert not is_paused("default")
+
+
 def test_queue_can_be_paused_again_after_a_timed_pause(superuser_client):
     Queue.objects.create(name="default", paused_at=timezone.now(), resume_at=timezone.now())
     page = f"{QUEUES}default/change/"

@@ -61,7 +61,7 @@ def test_only_permitted_users_can_ask_workers_to_shut_down(
     )
     assert LogEntry.objects.get().object_id == "box/1:7"
     confirmation = drainer.post(f"{BASE}worker/", {**chosen, "select_across": "1"})
-    assert "Drain 1 worker?" in get_page_text(confirmation)
+    assert f"Drain 1 worker? {Worker.objects.get(drain_requested_at=None).pk}" in get_page_text(confirmation)
     drainer.post(f"{BASE}worker/", get_form_data(confirmation))
     assert not Worker.objects.filter(drain_requested_at=None).exists()
 

@@ -36,9 +36,18 @@ from .. import display, timeouts
 from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList
 from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
-from ..filters import AGE_SINCE, BEFORE_PARAM, StateFilter
+from ..filters import (
+    AGE_SINCE,
+    ANY_TIME,
+    BEFORE_PARAM,
+    PERIODS,
+    JobAgeFilter,
+    LastExceptionFilter,
+    QueueFilter,
+    StateFilter,
+    TaskFilter,
+)
 from ..page_state import get_page_state
-from .groups_link import FailureGroupsLink, build_failure_groups_link
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
 
@@ -134,10 +143,21 @@ class JobChangeList(BoundedChangeList):
         return text % {"queues": ", ".join(sorted(names))} if names else ""
 
     @property
-    def failure_groups_link(self) -> FailureGroupsLink | None:
-        """The "Group by cause" link, if the page lists failed jobs and the user may view failures."""
-        is_offered = self.tab == State.FAILED and display.admin_url("failure_changelist")
-        return build_failure_groups_link(self) if is_offered else None
+    def failure_groups_url(self) -> str:
+        """The URL that groups these failed jobs by cause. Empty if its Retry buttons would cover other jobs too."""
+        if self.tab != State.FAILED or self.query.strip() or not display.current_user_can_view("failure"):
+            return ""
+        params = {"over": ANY_TIME}
+        for spec in self.filter_specs:
+            if isinstance(spec, StateFilter) or not any(spec.used_parameters.values()):
+                continue
+            if isinstance(spec, JobAgeFilter) and spec.value() in PERIODS:
+                params["over"] = str(spec.value())
+            elif isinstance(spec, TaskFilter | QueueFilter | LastExceptionFilter):
+                params[spec.parameter_name] = str(spec.value())
+            else:
+                return ""
+        return display.admin_url("failure_groups", **params)
 
     @property
     def hidden_matches_url(self) -> str:
