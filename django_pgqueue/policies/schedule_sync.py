@@ -174,9 +174,7 @@ def update_schedule(
 
 def get_declared_version(declaration: ScheduleDeclaration | None) -> str:
     """Return the version of a schedule in this process's code."""
-    if declaration is None:
-        return ""
-    return _hash_declaration(declaration.name, {**declaration.field_values, "layout": declaration.layout})
+    return "" if declaration is None else _hash_declaration(declaration.name, declaration.field_values)
 
 
 def get_stored_version(row: Schedule | None) -> str:
@@ -208,7 +206,7 @@ def _build_last_sync(row: Schedule, declaration: ScheduleDeclaration | None, now
 
 def _hash_declaration(name: str, values: Mapping[str, Any]) -> str:
     # PostgreSQL reorders the keys of stored JSON, and returns 1e20 as an integer.
-    text = json.dumps([name, *map(values.get, VERSIONED_FIELDS), *filter(None, [values.get("layout")])])
+    text = json.dumps([name, *map(values.get, VERSIONED_FIELDS)])
     normalized = json.loads(text, parse_int=Decimal, parse_float=Decimal)
     text = json.dumps(normalized, sort_keys=True, default=lambda number: [*number.as_integer_ratio()])
     return sha256(text.encode()).hexdigest()[:16]

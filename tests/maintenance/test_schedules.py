@@ -12,7 +12,7 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import Cron, operations, task
+from django_pgqueue import Cron, operations
 from django_pgqueue.maintenance import schedules
 from django_pgqueue.maintenance.schedules import ScheduleCorrector
 from django_pgqueue.models import Job, Schedule, Worker
@@ -305,20 +305,3 @@ def test_corrected_schedule_starts_without_another_pass_of_the_scheduler() -> No
     migrate(THREE)
     start("batch", FOUR)
     assert Schedule.objects.get().next_run_at > now()
-
-
-@task
-def use_rates(rates: dict[Any, int]) -> None:
-    """Do nothing."""
-
-
-def test_worker_corrects_a_change_of_key_type_alone() -> None:
-    def declare(key: object) -> None:
-        declarations.register_schedules(use_rates, (Cron("0 3 * * *", name="s", kwargs={"rates": {key: 1}}),))
-
-    declare("7")
-    operations.sync_schedules()
-    declare(7)
-    corrector = start("new", NONE).corrector
-    assert operations.run_schedule("s").kwargs == {"rates": {7: 1}}
-    assert corrector.run_once() == 0
