@@ -27,8 +27,8 @@ from django.db import DatabaseError, transaction
 from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import reverse
 from django.utils.crypto import salted_hmac
-from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeData, mark_safe
 from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
@@ -160,6 +160,6 @@ def _report_unknown_outcome(request: HttpRequest) -> HttpResponse:
         " changed before you try again."
     )
     messages.warning(request, text)
-    form_url = request.headers.get("Referer", "")  # The URL of a button has no page.
-    is_safe = url_has_allowed_host_and_scheme(form_url, request.get_host(), request.is_secure())
-    return HttpResponseRedirect(form_url if is_safe else request.get_full_path())
+    # The request's own URL may be a button's, which would answer that nothing has changed.
+    site_name = request.resolver_match and request.resolver_match.namespace
+    return HttpResponseRedirect(reverse("admin:app_list", args=["django_pgqueue"], current_app=site_name))

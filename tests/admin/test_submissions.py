@@ -102,8 +102,7 @@ def test_request_that_failed_after_acting_is_not_repeated(superuser_client: Clie
     assert (
         "has failed or is still running" in get_messages(superuser_client.post(ENQUEUE, data, follow=True))[0]
     )
-    assert superuser_client.post(ENQUEUE, data, headers={"Referer": "/admin/"}).url == "/admin/"
-    assert superuser_client.post(ENQUEUE, data, headers={"Referer": "//other.test/"}).url == ENQUEUE
+    assert superuser_client.post(ENQUEUE, data).url == "/admin/django_pgqueue/"
     assert Job.objects.count() == 1
 
 
