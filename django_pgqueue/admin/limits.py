@@ -185,21 +185,18 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         max_value=BURST.maximum,
         required=False,
         help_text=gettext_lazy(
-            "The number of jobs that can start in a single burst. Leave blank to use the task's value, or more if "
-            "the rate above needs it."
+            "The number of jobs that can start in a single burst. Leave blank to use the rate's default, or a "
+            "larger burst that the task has chosen."
         ),
     )
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        rate, burst = self.instance.rate_override, self.instance.burst_override
-        # `set_limit()` stores the default burst of its `Rate`.
-        is_default = rate and burst != 1 and burst == get_default_rate_limit_burst(rate)
-        if is_default or burst == self._choose_burst(rate):
+        if self.instance.burst_override == self._choose_burst(self.instance.rate_override):
             self.initial["burst_override"] = None
 
     def get_changes(self) -> dict[str, Any]:
-        """Return the columns to save. A blank burst is stored as the value that the new rate needs."""
+        """Return the columns to save. Workers read only these, so a blank burst may need a value."""
         changes = {name: self.cleaned_data[name] for name in self.changed_data}
         is_blank = changes.get("burst_override", self.initial["burst_override"]) is None
         if is_blank and changes.keys() & {"rate_override", "burst_override"}:
@@ -207,13 +204,13 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         return changes
 
     def _choose_burst(self, rate: float | None) -> float | None:
-        """Return the burst for an overridden rate: its default, or a larger one that the task has chosen."""
+        """Return the default burst of an overridden rate, or None if the task has chosen one that is large enough."""
         if not rate:
             return None
-        limit = self.instance
+        limit, default = self.instance, get_default_rate_limit_burst(rate)
         # The declared rate's default does not carry over, because it can be far too large for a slower rate.
         is_chosen = limit.rate and limit.burst != get_default_rate_limit_burst(limit.rate)
-        return max(get_default_rate_limit_burst(rate), (is_chosen and limit.burst) or 1)
+        return None if is_chosen and (limit.burst or 1) >= default else default
 
 
 class LimitChangeList(BoundedChangeList):

@@ -210,6 +210,19 @@ def test_blank_burst_is_stored_for_workers_and_stays_blank(superuser_client: Cli
     assert not get_form_data(superuser_client.get(PAGE)).get("burst_override")
 
 
+def test_typed_burst_stays_below_a_larger_declared_one(superuser_client: Client) -> None:
+    LimitState.objects.create(key=KEY, rate=10, burst=100)
+    save_overrides(superuser_client, rate_override="100/s", burst_override="5")
+    assert save_overrides(superuser_client, rate_override="6/m") == "6/m, burst 5"
+
+
+def test_blank_burst_follows_the_declared_one(superuser_client: Client) -> None:
+    LimitState.objects.create(key=KEY, rate=10, burst=50)
+    save_overrides(superuser_client, rate_override="6/m")
+    LimitState.objects.update(burst=2)
+    assert save_overrides(superuser_client, rate_override="") == "10/s, burst 2"
+
+
 def test_rate_is_shown_as_typed_and_saved_only_if_edited(superuser_client: Client, blocked_job: Job) -> None:
     save_overrides(superuser_client, rate_override="100/m")
     assert get_form_data(superuser_client.get(PAGE))["rate_override"] == "100/m"
