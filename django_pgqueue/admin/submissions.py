@@ -37,7 +37,7 @@ from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..models import Event
 
-CLAIM, OUTCOME = "form_submitted", "form_processed"  # The values of `Event.kind`.
+SUBMITTED, PROCESSED = "form_submitted", "form_processed"  # The values of `Event.kind`.
 SALT = "django_pgqueue.admin.submissions"
 # Longer than an action's time limit, and shorter than the usual timeout of a web server.
 MAX_WAIT_SECONDS = 25.0
@@ -96,7 +96,7 @@ class Submission:
             )
             if not is_locked or self._events.exists():
                 return False
-            self._add_event(CLAIM)
+            self._add_event(SUBMITTED)
         return True
 
     def process(self, call_view: Callable[[], HttpResponse]) -> HttpResponse:
@@ -109,21 +109,21 @@ class Submission:
             raise
         except Exception:  # The view may have committed some changes.
             with suppress(DatabaseError):
-                self._add_event(OUTCOME)
+                self._add_event(PROCESSED)
             raise
         if isinstance(response, HttpResponseRedirect):
             added = [
                 (each.level, str(each.message), isinstance(each.message, SafeData), each.extra_tags)
                 for each in _peek_messages(self._request)[earlier:]
             ]
-            self._add_event(OUTCOME, signing.dumps([response.url, added], salt=SALT, compress=True))
+            self._add_event(PROCESSED, signing.dumps([response.url, added], salt=SALT, compress=True))
         else:
             self._events.delete()
         return response
 
     def repeat_outcome(self) -> HttpResponse | None:
         """Show the first request's messages and return its redirect, or None if that request has not finished."""
-        outcome = self._events.filter(kind=OUTCOME).values_list("note", "created_at", Now()).first()
+        outcome = self._events.filter(kind=PROCESSED).values_list("note", "created_at", Now()).first()
         if outcome is None:
             return None
         note, created_at, now = outcome
@@ -161,5 +161,5 @@ def _report_unknown_outcome(request: HttpRequest) -> HttpResponse:
     )
     messages.warning(request, text)
     # The request's own URL may be a button's, which would answer that nothing has changed.
-    site_name = request.resolver_match and request.resolver_match.namespace
+    site_name = request.resolver_match.namespace if request.resolver_match else None
     return HttpResponseRedirect(reverse("admin:app_list", args=["django_pgqueue"], current_app=site_name))

@@ -310,13 +310,13 @@ def test_retrying_done_jobs_requires_confirmation(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("across", ["0", "1"])
-def test_resubmitted_confirmation_retries_done_jobs_once(
+def test_confirmations_in_two_tabs_retry_done_jobs_once(
     across: str, superuser_client: Client, make_job: MakeJob
 ) -> None:
     job, other = make_job("done", generation=3), make_job("done", generation=1)
     data = {"action": "retry_jobs", "_selected_action": [job.pk, other.pk], "select_across": across}
-    answer = get_form_data(superuser_client.post(f"{JOBS}?state=done", data))
-    superuser_client.post(f"{JOBS}?state=done", answer, follow=True)
+    first, answer = (get_form_data(superuser_client.post(f"{JOBS}?state=done", data)) for _ in range(2))
+    superuser_client.post(f"{JOBS}?state=done", first, follow=True)
     assert set(Job.objects.values_list("state", flat=True)) == {"ready"}
     Job.objects.update(state="done", generation=F("generation") + 1, finished_at=Now())
     make_job("done")  # Not part of the confirmed selection.
