@@ -34,6 +34,8 @@ from ...exceptions import DoNotRetry
 # An unresponsive server must not use up the time that an interrupted task has for its cleanup.
 ROLLBACK_TIMEOUT_SECONDS = 1.0
 
+# An attribute of a connection whose transaction is a test's. It replaces `_has_uncommitted_writes()`.
+UNCOMMITTED_WRITES_HOOK = "pgqueue_has_uncommitted_writes"
 _HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
 _OPEN_BLOCKS = "pgqueue_open_blocks"  # An attribute of a connection.
 _IS_LISTED = "pgqueue_is_listed"  # An attribute of a block that has ever been in a list.
@@ -77,17 +79,20 @@ def has_any_open_block() -> bool:
 def raise_if_writes_are_uncommitted() -> None:
     """Raise DoNotRetry if this thread has written in a transaction that is still open. The slot would roll it back."""
     for connection in connections.all(initialized_only=True):
-        raw = connection.connection
-        is_open = (
-            isinstance(raw, psycopg.Connection) and raw.pgconn.transaction_status == TransactionStatus.INTRANS
-        )
-        # PostgreSQL gives a transaction its ID at the first write or row lock.
-        if is_open and raw.cursor(row_factory=scalar_row).execute(_HAS_WRITTEN).fetchone():
+        if getattr(connection, UNCOMMITTED_WRITES_HOOK, _has_uncommitted_writes)(connection):
             raise DoNotRetry(
                 f"The task returned with an open transaction on {connection.alias!r}, which had writes or row"
                 " locks and was rolled back. Commit it, or finish or close the generator that contains the"
                 " atomic() block."
             )
+
+
+def _has_uncommitted_writes(connection: BaseDatabaseWrapper) -> bool:
+    raw = connection.connection
+    if not isinstance(raw, psycopg.Connection) or raw.pgconn.transaction_status != TransactionStatus.INTRANS:
+        return False
+    # PostgreSQL gives a transaction its ID at the first write or row lock.
+    return bool(raw.cursor(row_factory=scalar_row).execute(_HAS_WRITTEN).fetchone())
 
 
 def _enter_block(enter: Callable[[Atomic], Any], block: Atomic) -> Any:

@@ -294,7 +294,8 @@ def a_transaction_that_a_task_leaves_open_is_rolled_back(name: str) -> Iterator[
     result = tasks.leave_transaction_open.enqueue(name)
     after = tasks.write_record.enqueue(name, "the next job")
     yield
-    assert (reload_result(result).status, reload_result(after).status) == (DONE, DONE)
+    assert (reload_result(result).status, reload_result(after).status) == (FAILED, DONE)
+    assert "open transaction" in reload_result(result).errors[-1].traceback
     assert sorted(get_records(name)) == ["kept", "the next job"]
 
 
