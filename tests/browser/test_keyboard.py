@@ -25,7 +25,7 @@ def test_keyboard_check_detects_unreachable_element(checker: PageChecker) -> Non
     checker.open("/admin/django_pgqueue/")
     checker.check_keyboard_access()
     assert not checker.problems
-    checker.page.evaluate("document.querySelector('#content a').tabIndex = -1")
+    checker.page.evaluate("document.querySelector('#content a:not([hidden])').tabIndex = -1")
     checker.check_keyboard_access()
     assert len(checker.problems) == 1
 
