@@ -6,7 +6,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 
 
 class Migration(migrations.Migration):
-    dependencies = [("django_pgqueue", "0006_ordered_limits")]
+    dependencies = [("django_pgqueue", "0005_schedule_versions")]
 
     operations = [
         PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),

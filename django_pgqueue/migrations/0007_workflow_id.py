@@ -1,4 +1,7 @@
-"""Record the workflow that a job belongs to."""
+"""Record the workflow that a job belongs to.
+
+Workers lock jobs and limits in either order, so one transaction that altered both tables could deadlock with them.
+"""
 
 from django.db import migrations, models
 
@@ -6,7 +9,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 
 
 class Migration(migrations.Migration):
-    dependencies = [("django_pgqueue", "0008_limit_turns")]
+    dependencies = [("django_pgqueue", "0006_limit_pauses")]
 
     operations = [
         PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),
