@@ -1,4 +1,4 @@
-"""Let the limit keys of a task take turns in a claim. `jobs.claim` wraps its locking query in `TAKE_TURNS`.
+"""Let the limit keys of a task take turns in a claim. `worker.loop.turns` decides which claims do.
 
 A claim takes jobs by priority and ID. The next job of a key with a large backlog is always among the oldest, so that
 key would keep its slots until the backlog is gone. With turns, the same order decides only which *places* each task
@@ -7,6 +7,9 @@ gets. A task fills them with its limited jobs that have been ready longest, and 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from ..constants import MAX_GENERATION
 from ..db.sql import compact_sql
 
 # The further columns that {locking_query} must select.
@@ -27,7 +30,18 @@ TAKE_TURNS = compact_sql("""
             SELECT *, row_number() OVER () FROM (
                 SELECT {columns} FROM django_pgqueue_job
                 WHERE CASE WHEN state = 'ready' THEN limit_key ELSE NULL END IS NOT NULL
-                  AND (task, queue, priority) = (places.task, wanted.queue, places.priority) {conditions}
+                  AND (task, queue, priority) = (places.task, wanted.queue, places.priority) AND {conditions}
                 ORDER BY run_after, id LIMIT cardinality(ids) FOR UPDATE SKIP LOCKED) AS t) AS turn
     ) AS filled ORDER BY priority DESC, place_id
 """)
+
+
+def build_turn_query(locking_query: str, columns: Sequence[str], conditions: Sequence[str]) -> str:
+    """Return a query that gives the places of the jobs in `locking_query` to those whose turn it is."""
+    # The last two repeat `claimable()`, whose condition on the state would let the planner choose another index.
+    conditions = [*conditions, "run_after <= statement_timestamp()", f"generation < {MAX_GENERATION}"]
+    query = TAKE_TURNS.format(
+        locking_query=locking_query, columns=", ".join(columns), conditions=" AND ".join(conditions)
+    )
+    # The qualified column names would make the claim too large for psycopg's cache. See `compact_sql()`.
+    return query.replace('"django_pgqueue_job".', "").replace("django_pgqueue_job.", "")

@@ -270,6 +270,11 @@ class QueueSelector:
             self._turn = queues[0]
         return queues
 
+    @property
+    def is_cursor_active(self) -> bool:
+        """Whether searching from the start of the queues is slow. See `ClaimCursor`."""
+        return self._cursor.is_active
+
     def get_claim_start_positions(self) -> dict[str, QueuePosition]:
         """Return the position in each queue after which the next claim searches. See `ClaimCursor`."""
         positions = self._cursor.get_claim_start_positions()

@@ -10,9 +10,11 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import task
+from django_pgqueue.constants import MAX_GENERATION
 from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize, claim
 from django_pgqueue.policies import queues
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
+from django_pgqueue.worker.loop import claimer, turns
 from tests.integration.plans.explain import explain
 from tests.support.concurrency import session
 from tests.support.jobs import new_job
@@ -62,6 +64,7 @@ def test_turns_skip_locked_jobs_and_those_that_the_claim_excludes() -> None:
     new_ready_job("large", minutes=1)
     small, locked = new_ready_job("small", minutes=2), new_ready_job("locked", minutes=3)
     new_ready_job("crashing", minutes=4, needs_isolation=True)
+    new_ready_job("edited", minutes=5, generation=MAX_GENERATION)
     with session() as second:
         second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
         assert take_turns(ClaimSize(max_isolated=0), skip_tasks=["unknown"]) == [small]
@@ -91,6 +94,7 @@ def test_small_tenant_does_not_wait_for_backlogs_on_a_busy_worker(condition, pre
     if condition == "cursor":
         monkeypatch.setattr(queues, "SLOW_LOOKUP_SECONDS", -1)
         monkeypatch.setattr(queues.ClaimCursor, "queue_lookup_interval", 1)
+        monkeypatch.setattr(turns, "SLOW_TURN_PAUSE_FACTOR", 0)  # These jobs are shorter than a claim.
     elif condition == "unknown task":
         monkeypatch.setattr(UnimportableTaskTracker, "get_skipped_tasks", lambda self: ["unknown"])
     started.clear()
@@ -102,6 +106,37 @@ def test_small_tenant_does_not_wait_for_backlogs_on_a_busy_worker(condition, pre
     run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", prefetch)
     assert len(started) == 31
     assert started.index("small") <= 3
+
+
+@pytest.fixture
+def claims(monkeypatch) -> list[ClaimFilter]:
+    filters, claim_within_limits = [], claimer.claim_within_limits
+
+    def record(claim_filter, *args, **kwargs):
+        filters.append(claim_filter)
+        return claim_within_limits(claim_filter, *args, **kwargs)
+
+    monkeypatch.setattr(claimer, "claim_within_limits", record)
+    return filters
+
+
+def test_backlog_without_limits_stops_paying_for_turns(claims, monkeypatch) -> None:
+    monkeypatch.setattr(turns, "KEEP_TAKING_TURNS_SECONDS", 0)
+    new_ready_job("key", minutes=1, task=other.module_path)
+    other.enqueue_many([()] * 10)
+    run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", "0")
+    assert len(claims) > 10 and not any(item.takes_turns for item in claims)
+
+
+def test_cursor_advances_between_slow_turns(claims, monkeypatch) -> None:
+    monkeypatch.setattr(queues.ClaimCursor, "is_active", True)
+    monkeypatch.setattr(queues, "SLOW_LOOKUP_SECONDS", -1)
+    monkeypatch.setattr(queues.ClaimCursor, "queue_lookup_interval", 1)
+    monkeypatch.setattr(turns, "SLOW_TURN_PAUSE_FACTOR", 1e6)
+    ids = [new_ready_job(f"key {number}", minutes=1, task=other.module_path) for number in range(10)]
+    run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", "0")
+    assert sum(item.takes_turns for item in claims) == 1
+    assert {(0, job_id) for job_id in ids[2:]} & {item.after.get("default") for item in claims}
 
 
 @pytest.mark.slow
