@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from datetime import timedelta
 from typing import Any
 
@@ -68,6 +69,30 @@ def test_turns_skip_locked_jobs_and_those_that_the_claim_excludes() -> None:
     with session() as second:
         second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
         assert take_turns(ClaimSize(max_isolated=0), skip_tasks=["unknown"]) == [small]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_turns_follow_the_rules_of_the_manual(seed) -> None:
+    """Priority comes first, a task keeps its places, and its key that has waited longest fills them."""
+    pick = random.Random(seed)
+    ready = {}
+    for minutes in pick.sample(range(1, 100), 30):
+        name, priority, key = pick.choice("ab"), pick.choice([0, 0, 1]), pick.choice([None, "x", "y", "z"])
+        ready[new_ready_job(key, minutes=minutes, task=name, priority=priority)] = (
+            name,
+            priority,
+            key,
+            minutes,
+        )
+    while ready:
+        limit, expected = pick.randint(1, 4), set()
+        for place in sorted(ready, key=lambda pk: (-ready[pk][1], pk))[:limit]:
+            rivals = [
+                pk for pk in ready.keys() - expected if ready[pk][:2] == ready[place][:2] and ready[pk][2]
+            ]
+            expected.add(max(rivals, key=lambda pk: ready[pk][3]) if ready[place][2] else place)
+        assert set(take_turns(ClaimSize(limit=limit))) == expected
+        ready = {pk: job for pk, job in ready.items() if pk not in expected}
 
 
 def test_claim_with_turns_fits_the_cache_of_psycopg() -> None:

@@ -9,7 +9,8 @@ from django.contrib.admin.utils import quote
 from django.db import transaction
 from django.db.models.functions import Now
 
-from django_pgqueue import Snooze, operations, task
+from django_pgqueue import Limit, Snooze, operations, task
+from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.running import store
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
@@ -19,6 +20,7 @@ from django_pgqueue.testing import run_jobs
 from tests.policies.test_limits import run_unblock
 from tests.policies.test_limits_ordered import explain
 from tests.support.concurrency import session
+from tests.support.jobs import expire_and_reclaim
 from tests.worker.batches import run_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -107,6 +109,26 @@ def test_jobs_continue_once_the_pause_has_ended(end) -> None:
     end(KEY)
     assert get_pause() is None
     assert len(run_unblock(KEY).jobs) == 1
+
+
+def test_ordered_key_resumes_early_as_the_manual_says() -> None:
+    first, _ = call_api.using(limit=Limit("hooks", ordered=True)).enqueue_many([(0, 60), (1,)])
+    run_jobs()
+    assert [operations.clear_limit("hooks") for _ in range(2)] == [True, False]
+    operations.run_now(first)
+    run_jobs()
+    assert calls == [0, 0, 1]
+
+
+def test_lost_lease_pauses_nothing() -> None:
+    call_api.enqueue(0)
+    run_unblock(KEY)
+    (lease,) = claim(worker="A")
+    newer = expire_and_reclaim(lease)
+    store.JobStore("default").pause_limit(lease, HOUR)
+    assert get_pause() is None
+    store.JobStore("default").pause_limit(newer, HOUR)
+    assert get_pause()
 
 
 def test_paused_limit_is_not_pruned() -> None:

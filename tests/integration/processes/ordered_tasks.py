@@ -1,4 +1,4 @@
-"""Tasks whose limit keys are ordered or paused."""
+"""Tasks whose limit keys are ordered, are paused or take turns."""
 
 from __future__ import annotations
 
@@ -39,3 +39,33 @@ def call_banned_api() -> None:
 def enqueue_banned_calls() -> None:
     """Enqueue three jobs that share a limit."""
     call_banned_api.enqueue_many([()] * 3)
+
+
+@task(takes_context=True, concurrency=1)
+def call_api_once_banned(context: JobContext) -> None:
+    """Wait for a gate in the first attempt, and then pause the task's limit for an hour."""
+    if context.generation == 1:
+        note("hanging")
+        wait_for_gate("resume")
+        raise Snooze(timedelta(hours=1), pause_limit=True)
+
+
+@task
+def enqueue_once_banned_call() -> None:
+    """Enqueue one job with a limit."""
+    call_api_once_banned.enqueue()
+
+
+@task(takes_context=True, limit="{tenant}", concurrency=1)
+def import_orders(context: JobContext, tenant: str, number: int) -> None:
+    """Hang in the first attempt of one job."""
+    if context.generation == 1 and (tenant, number) == ("a", 1):
+        note("hanging")
+        wait_for_gate("resume")
+    note("imported", tenant=tenant)
+
+
+@task
+def enqueue_imports(tenants: str, count: int) -> None:
+    """Enqueue `count` jobs for each letter."""
+    import_orders.enqueue_many([(tenant, number) for number in range(count) for tenant in tenants])

@@ -158,3 +158,35 @@ def test_pause_outlasts_the_worker_that_saved_it(harness: ProcessHarness) -> Non
     first.kill()
     assert harness.worker("--batch", wait=False).wait() == 0
     assert (harness.states(), len(harness.notes("called"))) == (expected, 1)
+
+
+@pytest.mark.slow
+def test_worker_that_lost_its_lease_does_not_pause_the_key(harness: ProcessHarness) -> None:
+    first = harness.worker("--lease", "2")
+    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_once_banned_call")
+    harness.wait_note("hanging")
+    first.freeze()
+    harness.worker()
+    harness.wait_all_done(2)
+    harness.open("resume")
+    first.thaw()
+    first.stop()
+    first.wait()
+    assert harness.sql("SELECT paused_until FROM django_pgqueue_limitstate") == [{"paused_until": None}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
+def test_keys_take_turns_after_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
+    flags = ("--lease", "2", "--concurrency", "1", "--prefetch", "0")
+    first = harness.worker(*flags)
+    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_imports", "abc", 20)
+    harness.wait_note("hanging")
+    if is_killed:
+        first.kill()
+    else:
+        first.freeze()
+    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_imports", "s", 1, priority=1)
+    harness.worker(*flags)
+    harness.wait_all_done(63)
+    assert [note["tenant"] for note in harness.notes("imported")].index("s") < 20
