@@ -16,7 +16,9 @@ from ..db.sql import ROW_IS_UNCOMMITTED
 from ..exceptions import DoNotRetry
 from .lease import seconds_since_boot
 
-FIRST_POLL_SECONDS = 0.02
+# Each pause is this share of the time waited so far, which bounds how late the caller learns of the result.
+POLL_SHARE = 0.1
+MIN_POLL_SECONDS = 0.01
 MAX_POLL_SECONDS = 1.0
 
 # Takes no lock. Index: primary key.
@@ -50,8 +52,7 @@ class ResultPoller:
         self._job_id = job_id
         self._using = using
         self._timeout_seconds = _timeout_to_seconds(timeout)
-        self._deadline = seconds_since_boot() + self._timeout_seconds  # freezegun stops time.monotonic().
-        self._pause = FIRST_POLL_SECONDS
+        self._started_at = seconds_since_boot()  # freezegun stops time.monotonic().
 
     def poll(self) -> float | None:
         """Check the job's state. Return the seconds until the next poll, or None if the job has finished.
@@ -62,12 +63,12 @@ class ResultPoller:
         state, queue = self._fetch_job_state_and_queue()
         if state in FINISHED_STATES:
             return None
-        remaining = self._deadline - seconds_since_boot()
+        waited = seconds_since_boot() - self._started_at
+        remaining = self._timeout_seconds - waited
         if remaining <= 0:
             hint = f". Check that a worker is running for queue {queue!r}." if state == State.READY else ""
             raise TimeoutError(f"job {self._job_id} is still {state} after {self._timeout_seconds:g} s{hint}")
-        pause, self._pause = self._pause, min(self._pause * 1.5, MAX_POLL_SECONDS)
-        return min(pause, remaining)
+        return min(max(waited * POLL_SHARE, MIN_POLL_SECONDS), MAX_POLL_SECONDS, remaining)
 
     def _fetch_job_state_and_queue(self) -> tuple[str, str]:
         connection = connections[self._using]

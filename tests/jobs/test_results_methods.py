@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -65,6 +66,24 @@ def test_wait_timeout_message_includes_state_and_hint() -> None:
     claim_one()
     with pytest.raises(TimeoutError, match=f"job {result.id} is still running after 0 s$"):
         result.wait(timedelta(0))
+
+
+@with_transactional_db
+@pytest.mark.parametrize("seconds", [0.15, 0.4, 1.5, 4.5, 60])
+def test_wait_is_late_by_at_most_a_tenth_or_a_second(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = succeed.enqueue()
+    pauses: list[float] = []
+
+    def sleep(pause: float) -> None:
+        pauses.append(pause)
+        if sum(pauses) >= seconds:
+            result.cancel()
+
+    monkeypatch.setattr("django_pgqueue.jobs.polling.seconds_since_boot", lambda: sum(pauses))
+    monkeypatch.setattr("django_pgqueue.jobs.results.time", Mock(sleep=sleep))
+    result.wait()
+    assert sum(pauses) - seconds <= min(seconds / 10, 1)
+    assert len(pauses) < 60 + seconds
 
 
 @with_transactional_db
