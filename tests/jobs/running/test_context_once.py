@@ -2,10 +2,12 @@
 
 import json
 from datetime import timedelta
+from enum import Enum
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
+from django.utils.translation import gettext_lazy
 
 from django_pgqueue import LeaseLost, operations
 from django_pgqueue.exceptions import InvalidPayload
@@ -82,6 +84,17 @@ def test_context_once_saves_a_separate_result_for_each_name_and_job():
     for context, name in ((one, "a"), (one, "b"), (other, "a")):
         context.once(name, mailer.send, context.job_id)
     assert len(mailer.calls) == Effect.objects.count() == 3
+
+
+@pytest.mark.parametrize(
+    "name", [gettext_lazy("100% o'clock"), Enum("Step", {"MAIL": "mail"}, type=str).MAIL]
+)
+def test_name_is_looked_up_and_saved_as_the_model_does(name, context):
+    Effect.objects.create(job_id=context.job_id, key=name, generation=1, result="earlier")
+    assert context.once(name, FakeMailer().send) == "earlier"
+    Effect.objects.all().delete()
+    start_next_attempt(context).once(name, FakeMailer().send)
+    assert Effect.objects.get(key=name).result == "sent"
 
 
 def test_context_once_calls_function_again_after_exception(context):
