@@ -6,6 +6,7 @@ A server's reply or a backend's exception can quote the message, so only the wor
 from __future__ import annotations
 
 import smtplib
+from contextlib import suppress
 from email.utils import formataddr, getaddresses
 from typing import Any
 
@@ -22,7 +23,8 @@ from ..tracebacks import UNRENDERABLE
 from .errors import describe_error, is_permanent_error, is_permanent_reply, may_have_sent
 from .messages import STANDARD_BACKENDS, decode_message
 from .recipients import RecipientLog
-from .smtp import SmtpObserver
+from .reuse import ConnectionReuse
+from .smtp import ReuseFailed, SmtpObserver
 
 # Django's default is to wait forever, and a job's timeout cannot interrupt a thread that waits on a socket.
 SMTP_TIMEOUT_SECONDS = 60
@@ -62,6 +64,8 @@ class _Delivery:
     def __init__(self, task_path: str, log: RecipientLog) -> None:
         self._task_path, self._log = task_path, log
         self._connection: Any = None
+        self._reuse: ConnectionReuse | None = None
+        self._is_session_clean = False  # Whether an SMTP server has accepted everything.
         self._recipients: list[str] = []
         self._error: BaseException | None = None  # Why some recipients may still lack the message.
 
@@ -75,9 +79,16 @@ class _Delivery:
             self._connection = _create_connection(using or get_default_delivery_mailer())
             if isinstance(self._connection, STANDARD_BACKENDS):  # A service's API may refuse these headers.
                 message.extra_headers.update(stored["default_headers"])
+            if type(self._connection) is smtp.EmailBackend and self._log.job is not None:
+                self._reuse = ConnectionReuse(self._connection, self._log.job)
+                if (idle_client := self._reuse.take()) is not None:
+                    with suppress(ReuseFailed):
+                        self._send_over_smtp(message, idle_client, is_reused=True)
+                        return
+                    self._reuse.discard()
             self._connection.open()
             if isinstance(client := getattr(self._connection, "connection", None), smtplib.SMTP):
-                self._send_over_smtp(message, client)
+                self._send_over_smtp(message, client, is_reused=False)
             else:
                 self._send_through_backend(message)
         except BaseException as error:
@@ -101,6 +112,8 @@ class _Delivery:
 
     def close(self) -> None:
         try:
+            if self._reuse is not None and self._is_session_clean:
+                self._reuse.keep()
             if self._connection is not None:
                 self._connection.close()
         except BaseException as error:  # The outcome is already decided.
@@ -109,8 +122,8 @@ class _Delivery:
     def _is_settled(self) -> bool:
         return not self._log.is_empty and not self._log.filter_pending(self._recipients)
 
-    def _send_over_smtp(self, message: mail.EmailMessage, client: smtplib.SMTP) -> None:
-        observer = SmtpObserver(client, self._log)
+    def _send_over_smtp(self, message: mail.EmailMessage, client: smtplib.SMTP, *, is_reused: bool) -> None:
+        observer = SmtpObserver(client, self._log, is_reused=is_reused)
         sent_count = self._call_backend(message)
         if not observer.was_used:  # A subclass has failed early, or has used another connection.
             has_reconnected = self._connection.connection is not client
@@ -127,6 +140,9 @@ class _Delivery:
             self._log_error("a refusal", refusal)
             if not all(is_permanent_reply(*reply) for reply in observer.refusals.values()):
                 self._error = refusal
+        elif self._reuse is not None and self._error is None:
+            observer.detach()
+            self._is_session_clean = True
 
     def _send_through_backend(self, message: mail.EmailMessage) -> None:
         pending = self._log.filter_pending(self._recipients)
@@ -170,9 +186,10 @@ class _Delivery:
     def _call_backend(self, message: mail.EmailMessage) -> int | None:
         try:
             sent_count: int | None = self._connection.send_messages([message])
-        except (
-            BaseException
-        ) as error:  # Anymail's post_send receivers can raise anything after the acceptance.
+        except ReuseFailed:
+            raise
+        # Anymail's post_send receivers can raise anything after the acceptance.
+        except BaseException as error:
             self._record_error(error)
             return None
         return sent_count

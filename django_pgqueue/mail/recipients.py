@@ -29,7 +29,7 @@ class RecipientLog:
     """The outcome for each recipient of one message. Without a job, nothing is loaded or saved."""
 
     def __init__(self, job: LocalJob | None) -> None:
-        self._job = job
+        self.job = job
         self._snapshot_count = 0
         # The keys are digests, so that no address is stored outside the job's sensitive argument.
         self._accepted: set[str] = set()
@@ -133,7 +133,7 @@ class RecipientLog:
             self._save()
 
     def _save(self) -> None:
-        if (job := self._job) is None or (snapshot := self._build_snapshot()) == self._saved:
+        if (job := self.job) is None or (snapshot := self._build_snapshot()) == self._saved:
             return
         name = f"email-{self._snapshot_count}"
         if job.connections is None:  # A test helper runs the job, perhaps without a database.

@@ -18,8 +18,15 @@ from .recipients import RecipientLog
 _CHUNK_BYTES = 16 * 1024
 
 
+class ReuseFailed(Exception):
+    """Raised if a reused connection fails before the server can have the message, so a new connection may send it."""
+
+
 class SmtpObserver:
     """Sends only to the pending recipients, and records what the server replies for each.
+
+    The server may have closed a reused connection, or may refuse more than some number of messages in a session. With
+    `is_reused`, any error or refusal before the message's end therefore raises ReuseFailed, and is not recorded.
 
     Attributes:
         was_used: Whether the backend has sent through the connection.
@@ -27,11 +34,11 @@ class SmtpObserver:
         refusals: The replies for the recipients that the server has refused, temporarily or permanently.
     """
 
-    def __init__(self, client: smtplib.SMTP, log: RecipientLog) -> None:
+    def __init__(self, client: smtplib.SMTP, log: RecipientLog, *, is_reused: bool) -> None:
         self.was_used = False
         self.error: Exception | None = None
         self.refusals: dict[str, tuple[int, bytes]] = {}
-        self._client, self._log = client, log
+        self._client, self._log, self._is_reused = client, log, is_reused
         self._envelope: list[str] = []  # The recipients that the server has agreed to.
         self._is_transmitted = False
         self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
@@ -39,6 +46,11 @@ class SmtpObserver:
         # Otherwise, the kernel buffers megabytes, and their upload counts toward the timeout for the reply.
         with suppress(AttributeError, OSError):  # Windows lacks the option.
             client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * _CHUNK_BYTES)  # type: ignore[union-attr]
+
+    def detach(self) -> None:
+        """Restore the connection's methods, so that the connection knows nothing of this message."""
+        for name in ("sendmail", "rcpt", "send"):
+            del vars(self._client)[name]
 
     def sendmail(self, from_addr: str, to_addrs: str | Sequence[str], *args: Any, **kwargs: Any) -> Any:
         """Send the message to the recipients who still need it, and record the outcome for each."""
@@ -50,6 +62,8 @@ class SmtpObserver:
         try:
             refusals = self._sendmail(from_addr, pending, *args, **kwargs)
         except Exception as error:
+            if self._is_reused and not self._is_transmitted and isinstance(error, OSError):
+                raise ReuseFailed from None
             self.error = error
             if isinstance(error, smtplib.SMTPDataError) and self._is_transmitted and error.smtp_code >= 400:
                 self._log.record_not_sent(self._envelope)
@@ -62,6 +76,8 @@ class SmtpObserver:
         code, text = reply = self._rcpt(recip, *args, **kwargs)
         if code in (250, 251):
             self._envelope.append(recip)
+        elif self._is_reused:
+            raise ReuseFailed
         else:
             self.refusals[recip] = reply
             if is_permanent_reply(code, text):

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from django.test import override_settings
 
+from django_pgqueue.mail.reuse import close_idle_connections
 from tests.admin.conftest import make_staff_client, run_action, superuser_client  # noqa: F401
 from tests.mail.backends import LOCMEM, SMTP, build_email_settings
 from tests.mail.smtp_server import MailServer
@@ -35,4 +36,5 @@ def server(configure: Callable[..., None]) -> Iterator[MailServer]:
     server = MailServer()
     configure(SMTP, port=server.port)
     yield server
+    close_idle_connections()
     server.stop()

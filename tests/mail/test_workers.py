@@ -86,6 +86,23 @@ def test_killed_workers_send_at_most_two_copies(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--pool threads", "--preload", "--no-preload"])
+def test_slots_keep_their_connections_and_quit_at_shutdown(
+    harness: ProcessHarness, server: MailServer, flags: str
+) -> None:
+    for number in range(20):
+        EmailMessage(f"{number}@example.com", to=[f"{number}@example.com"]).send()
+    server.start()
+    worker = start_worker(harness, server, "--concurrency", "2", *flags.split())
+    harness.wait_all_done(20)
+    worker.stop()
+    assert worker.wait(30) == 0
+    assert [[each["Subject"]] for each in server.messages] == [each.rcpt_tos for each in server.envelopes]
+    assert list(server.copies.values()) == [1] * 20
+    assert server.quit_count == server.connection_count <= 2
+
+
+@pytest.mark.slow
 def test_no_page_search_or_command_reveals_a_reset_link(
     db: None, server: MailServer, make_staff_client: Any, superuser_client: Client, caplog: Any
 ) -> None:
