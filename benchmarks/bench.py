@@ -48,6 +48,8 @@ class WorkloadSizes:
     idle_rounds: int = 3
     idle_warm_up_seconds: float = 10.0
     idle_seconds: float = 60.0
+    feature_growth: int = 100
+    feature_repeats: int = 5
 
 
 QUICK = WorkloadSizes(
@@ -64,6 +66,8 @@ QUICK = WorkloadSizes(
     idle_rounds=1,
     idle_warm_up_seconds=1,
     idle_seconds=2,
+    feature_growth=2,
+    feature_repeats=1,
 )
 
 

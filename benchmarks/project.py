@@ -88,6 +88,7 @@ class Project:
         self.is_remote = is_remote
         self.is_pooled = is_pooled
         self.stores_results = stores_results
+        self.extra_environment: dict[str, str] = {}
         if stores_results and library == "celery-pgqueue":  # The current environment has no client for Redis.
             requirements = ("celery[redis]", "django-tasks")
             self.python = install_environment(library, requirements, pinned=("celery", "kombu", "cronsim"))
@@ -112,9 +113,10 @@ class Project:
             "BENCHMARK_ACTIVE_WORKERS": str(self._active_workers),
             **({"BENCHMARK_STORES_RESULTS": "1"} if self.stores_results else {}),
             **({"BENCHMARK_TUNED": "1"} if self.is_tuned else {}),
+            **self.extra_environment,
         }
 
-    def call(self, command: str, *arguments: object) -> Any:
+    def call(self, command: str, *arguments: object, timeout: float = TIMEOUT_SECONDS) -> Any:
         """Run a command from `benchmarks.adapters.__main__`, and return its result."""
         process = subprocess.run(
             [self.python, "-m", "benchmarks.adapters", command, *map(str, arguments)],
@@ -122,7 +124,7 @@ class Project:
             env=self.environment(),
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_SECONDS,
+            timeout=timeout,
         )
         if process.returncode:
             raise RuntimeError(f"The command {command!r} failed for {self.library}:\n{process.stderr}")

@@ -13,6 +13,8 @@ from statistics import median, quantiles
 
 from .chart import render_chart
 from .comparison import CELERY_CASES
+from .features import CASES as FEATURE_CASES
+from .features import START_UP_TASKS, WAIT_MILLISECONDS
 from .libraries import LIBRARIES, Tuning
 from .memory import WORKERS
 from .network import REMOTE_DELAY_SECONDS
@@ -176,6 +178,30 @@ def render_overhead(results: Results) -> str:
     return render_table(("ORM job", "Worker", "Rate", "Baseline", "Baseline's rate", "Ratio"), rows)
 
 
+def render_features(results: Results) -> str:
+    def format_figure(name: str) -> str:
+        return f"{results.median(f'features/{name}'):.3g}"
+
+    columns = {
+        "time/small": "Time per job (ms)",
+        "time/ratio": "Ratio at 100 times the size",
+        "cpu/small": "CPU per job (ms)",
+        "cpu/ratio": "Ratio at 100 times the size",
+    }
+    rows = [
+        (title, str(size), *(format_figure(f"{name}/{column}") for column in columns))
+        for name, (title, size) in FEATURE_CASES.items()
+    ]
+    return (
+        f"{render_table(('Case', 'Size', *columns.values()), rows)}\n\n"
+        f"A hundred emails needed {format_figure('email/connections')} connections. "
+        f"`wait()` was late by {format_figure('wait/small')}% for a job of {WAIT_MILLISECONDS} ms, and by "
+        f"{format_figure('wait/large')}% for one a hundred times as long. Compared with Django and its admin, a "
+        f"process needed {format_figure('start-up/small')} times the CPU to start with {START_UP_TASKS} tasks, and "
+        f"{format_figure('start-up/large')} times with a hundred times as many."
+    )
+
+
 def render_readme_tuned(results: Results) -> str:
     short, longer = (
         {name: format_number(results.median(f"{job}/{name}/tuned")) for name in LIBRARIES}
@@ -250,6 +276,7 @@ SECTIONS = {
     "remote": render_remote,
     "celery": render_celery,
     "overhead": render_overhead,
+    "features": render_features,
     "readme-tuned": render_readme_tuned,
     "readme-costs": render_readme_costs,
     "memory": render_memory,

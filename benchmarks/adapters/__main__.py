@@ -84,6 +84,9 @@ COMMANDS = {
     "trickle": enqueue_slowly,
     "burst": time_burst,
     "queries": time_queries,
+    # Only the environment of django_pgqueue can import this module.
+    "feature": lambda *arguments: import_module("benchmarks.adapters.features").time_case(*arguments),
+    "wait": lambda *arguments: import_module("benchmarks.adapters.features").time_wait(*arguments),
 }
 
 print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))

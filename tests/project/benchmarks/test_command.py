@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.publish import render_features
 from benchmarks.results import Results
 
 ROOT = Path(__file__).parents[3]
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 def test_quick_benchmarks_finish(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
-    options = ["--quick", "--only", "overhead", "idle", "rate-limits", "--output", str(output)]
+    options = ["--quick", "--only", "overhead", "features", "idle", "rate-limits", "--output", str(output)]
     env = {key: value for key, value in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
     process = subprocess.run(
         [sys.executable, "-m", "benchmarks", *options],
@@ -28,7 +29,13 @@ def test_quick_benchmarks_finish(tmp_path: Path) -> None:
     )
     assert process.returncode == 0, process.stdout + process.stderr
     results = Results.load(output)
-    assert {name.partition("/")[0] for name in results.samples} - {"idle"} == {"flush", "overhead", "rate"}
+    assert {name.partition("/")[0] for name in results.samples} - {"idle"} == {
+        "flush",
+        "overhead",
+        "features",
+        "rate",
+    }
+    assert "A chain | 5 |" in render_features(results)
     if sys.platform == "linux":
         assert all(results.median(f"idle/{name}") > 0 for name in ("statements", "wake-ups", "pss"))
     assert results.is_smoke_test
