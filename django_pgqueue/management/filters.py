@@ -127,6 +127,11 @@ def select_jobs(options: dict[str, Any], default_states: Sequence[State], *, usi
     if options["workflow"] is not None:
         if (workflow_id := parse_row_id(options["workflow"])) is None:
             raise usage_error(f"--workflow must be a workflow's ID, got {options['workflow']!r}.")
+        step = Job.objects.using(using).filter(pk=workflow_id)
+        if actual_id := step.values_list("workflow_id", flat=True).first():
+            raise usage_error(
+                f"--workflow: job {workflow_id} is a step of workflow {actual_id}. Use that ID."
+            )
         jobs = jobs.in_workflow(workflow_id)
     return jobs
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from graphlib import TopologicalSorter
 from itertools import chain, groupby, islice
 from typing import Any, NamedTuple, TypeGuard
 
@@ -54,7 +55,7 @@ class JobSelection:
             yield SelectedJob(job_id, generation, bool(was_finished))
 
 
-# Uses primary keys, without locks. IS TRUE rules out a state's index. A step's rows all have the same allow_failure.
+# Uses primary keys, without locks. IS TRUE rules out a state's index. If a step runs anyway, all its rows say so.
 WAITING_RUN_ANYWAY_STEPS = f"""
     SELECT j.id FROM django_pgqueue_job AS j WHERE j.id = ANY (%(ids)s::bigint[]) AND ({AWAITS_PREREQUISITES}) IS TRUE
         AND (SELECT allow_failure FROM django_pgqueue_prerequisite WHERE job_id = j.id ORDER BY position LIMIT 1)
@@ -64,13 +65,51 @@ WAITING_RUN_ANYWAY_STEPS = f"""
 def order_for_removal(jobs: Iterable[SelectedJob], batch_size: int, using: str) -> Iterator[SelectedJob]:
     """Order jobs so that cancelling or deleting one batch cannot unblock a job of a later batch.
 
-    Waiting `run_anyway` steps come first, newest first. The rest keep their order, because the oldest run soonest.
+    Waiting `run_anyway` steps come first, each before its prerequisites. The rest keep their order, because the oldest
+    run soonest.
     """
     selection = jobs if isinstance(jobs, JobSelection) else list(jobs)
     unread, steps = iter(selection), set[SelectedJob]()
     while len(selection) > batch_size and (page := {job.id: job for job in islice(unread, FETCH_SIZE)}):
         steps.update(page[pk] for (pk,) in fetch_all(WAITING_RUN_ANYWAY_STEPS, {"ids": list(page)}, using))
-    return chain(sorted(steps, reverse=True), (job for job in selection if job not in steps))
+    first = reversed([*order_by_dependency(sorted(steps), batch_size, using)])
+    return chain(first, (job for job in selection if job not in steps))
+
+
+# The dependencies of the jobs `ids` on the jobs `needs`. Uses the primary key, without locks. IS TRUE and unnest() make
+# PostgreSQL hash `needs` instead of joining it.
+DEPENDENCIES_BETWEEN = """
+    SELECT job_id, array_agg(depends_on_id) FROM django_pgqueue_prerequisite
+    WHERE job_id = ANY (%(ids)s::bigint[]) AND (depends_on_id IN (SELECT unnest(%(needs)s::bigint[]))) IS TRUE
+    GROUP BY job_id ORDER BY job_id
+"""
+
+
+def fetch_dependencies(
+    ids: Iterable[int], need_ids: Iterable[int], using: str
+) -> list[tuple[int, list[int]]]:
+    """Return each job of `ids` that has prerequisites among `need_ids`, with those. Prerequisites come first."""
+    needs = dict(fetch_all(DEPENDENCIES_BETWEEN, {"ids": list(ids), "needs": list(need_ids)}, using))
+    return [(pk, needs[pk]) for pk in TopologicalSorter(needs).static_order() if pk in needs]
+
+
+# Whether any of the jobs depends on a newer job, which is a returned step. Uses the primary key, without locks.
+ANY_NEWER_PREREQUISITE = """
+    SELECT 1 FROM django_pgqueue_prerequisite WHERE job_id = ANY (%(ids)s::bigint[]) AND depends_on_id > job_id LIMIT 1
+"""
+
+
+def order_by_dependency(
+    jobs: JobSelection | Sequence[SelectedJob], batch_size: int, using: str
+) -> Iterable[SelectedJob]:
+    """Given jobs in ID order, return them so that no step is in an earlier batch than its prerequisite."""
+    ids = [job.id for job in jobs]
+    if len(ids) <= batch_size or not fetch_all(ANY_NEWER_PREREQUISITE, {"ids": ids}, using):
+        return jobs
+    depths: dict[int, int] = {}
+    for job_id, need_ids in fetch_dependencies(ids, ids, using):
+        depths[job_id] = 1 + max(depths.get(pk, 0) for pk in need_ids)
+    return sorted(jobs, key=lambda job: depths.get(job.id, 0))
 
 
 def is_job_queryset(jobs: object) -> TypeGuard[QuerySet[Job, Any]]:

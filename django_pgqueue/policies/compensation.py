@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from django.utils.translation import gettext_noop
+
 from ..db.sql import fetch_all
 
-RETRY_REFUSAL = "The on_failure step of its workflow has been enqueued."
+RETRY_REFUSAL = gettext_noop(
+    "The on_failure step of its workflow has been enqueued. Enqueue a new workflow instead."
+)
 
 _IS_IN_WORKFLOW = "(j.workflow_id = %(workflow)s OR j.id = %(workflow)s)"
 
-# Whether any other job of the workflow is unfinished, and whether any is unsuccessful or, as a prerequisite of the
-# settling job, was deleted. Uses pgqueue_job_workflow and primary keys.
+# Whether any other job of the workflow is unfinished, and whether any is unsuccessful or was deleted. Every job
+# is a prerequisite of the settling job, until it is deleted as done. Uses pgqueue_job_workflow and primary keys.
 READ_WORKFLOW_END = f"""
     SELECT bool_or(j.state NOT IN ('done', 'failed', 'cancelled')), bool_or(j.state <> 'done') OR EXISTS (
         SELECT FROM django_pgqueue_prerequisite AS p WHERE p.job_id = %(id)s

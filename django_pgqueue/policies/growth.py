@@ -1,31 +1,144 @@
-"""Hand a job's dependents over to the workflow that it has returned, in the transaction that completes the job.
+"""Insert the workflow that a job has returned, in the transaction that completes the job.
 
-The dependents' own rows are not locked. Every check reads the dependencies and their jobs in one statement, so it sees
-either the old job running or the new job waiting.
+The job's dependents then wait for the returned steps, as if these had been written in the job's place. The dependents'
+own rows are not locked. Every check reads the dependencies and their jobs in one statement, so it sees either the old
+job running or the new jobs waiting.
+
+A cancellation cannot change the row of a job that is inside its own transaction. It then records only its event, which
+`prepare_growth()` reads under an advisory lock. Either the job finds the event, or `wait_for_growth()` lets the
+cancellation find the new jobs.
 """
 
 from __future__ import annotations
 
-from django.db.models import Q
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
+from django.db.models import F, OuterRef, QuerySet, Subquery
+
+from ..compat import InvalidTask
+from ..constants import WORKFLOW_TASKS, EventKind
+from ..db.sql import fetch_all, select_ids
 from ..exceptions import JobCancelled
-from ..models import Job, Prerequisite
+from ..models import Event, Job, Prerequisite
+from ..tasks.workflows import StepDependencies
+from .workflows import (
+    ADDED_POSITIONS,
+    MAX_DEPENDENCIES,
+    RETURNED_BY_POSITION,
+    StepRequest,
+    enqueue_workflow,
+    insert_prerequisites,
+)
 
 
-def prepare_growth(job_id: int, *, using: str) -> list[bool]:
-    """Return the distinct `allow_failure` values of a job's dependents.
+class Dependent(NamedTuple):
+    """A job that waits for the job that has returned a workflow."""
+
+    job_id: int
+    allow_failure: bool
+    task: str
+
+    def get_added_prerequisites(self, end: StepDependencies, step_count: int) -> Sequence[int]:
+        """Return the positions of the returned steps that this job must wait for as well as the returning job.
+
+        If there are none, the last returned step takes the returning job's place, and so provides its result.
+        """
+        if self.task in WORKFLOW_TASKS:  # The settling job must notice if any step is deleted.
+            return range(step_count)
+        return () if end.has_results else end.prerequisites
+
+
+# Takes an advisory lock for each job, until the end of the transaction. Reads no table.
+LOCK_GROWTH = """
+    SELECT pg_advisory_xact_lock(hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int)
+    FROM unnest(%(ids)s::bigint[]) AS id
+"""
+
+
+def wait_for_growth(job_ids: Collection[int], *, using: str) -> None:
+    """Wait for those of the jobs that are inserting steps. The others cannot begin to until this transaction ends."""
+    fetch_all(LOCK_GROWTH, {"ids": sorted(job_ids)}, using)
+
+
+def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
+    """Return the jobs that must wait for the steps that a job has returned.
 
     Raise JobCancelled if the job's cancellation was requested, because the new jobs would escape it.
     """
-    if Job.objects.using(using).filter(pk=job_id, cancel_requested_at__isnull=False).exists():
+    wait_for_growth([job_id], using=using)
+    # Ordering by `id + 0` makes PostgreSQL use pgqueue_event_job instead of the primary key.
+    requests = Event.objects.filter(
+        job_id=job_id,
+        kind__in=(EventKind.CANCEL_REQUESTED, EventKind.RETRIED),
+        created_at__gte=OuterRef("enqueued_at"),  # Ignore the events of an earlier job with the same ID.
+    ).order_by((F("id") + 0).desc())
+    job = (
+        Job.objects.using(using)
+        .filter(pk=job_id)
+        .annotate(last_request=Subquery(requests.values("kind")[:1]))
+    )
+    cancel_requested_at, last_request = job.values_list("cancel_requested_at", "last_request").first() or (
+        None,
+        None,
+    )
+    if cancel_requested_at or last_request == EventKind.CANCEL_REQUESTED:
         raise JobCancelled(job_id)
-    dependencies = Prerequisite.objects.using(using).filter(depends_on_id=job_id)
-    return sorted({bool(value) for value in dependencies.values_list("allow_failure", flat=True).distinct()})
+    task = Subquery(Job.objects.filter(pk=OuterRef("job_id")).values("task"))
+    rows = _select_dependencies(job_id, using).values_list("job_id", "allow_failure", task)
+    dependents: dict[int, Dependent] = {}
+    for pk, allow_failure, path in rows:
+        if path is not None and not (allow_failure and pk in dependents):  # A step can name a job twice.
+            dependents[pk] = Dependent(pk, bool(allow_failure), path)
+    return list(dependents.values())
 
 
-def move_dependents(old_id: int, new_id: int, *, allow_failure: bool, using: str) -> None:
-    """Make those of a job's dependents that have this `allow_failure` wait for a new job instead."""
-    is_allowed = Q(allow_failure=True)
-    dependencies = Prerequisite.objects.using(using).filter(depends_on_id=old_id)
-    dependencies.filter(is_allowed if allow_failure else ~is_allowed).update(depends_on_id=new_id)
-    Job.objects.using(using).filter(pk=new_id).update(has_dependents=True)
+def _select_dependencies(job_id: int, using: str) -> QuerySet[Prerequisite]:
+    """Return the dependencies on a job, except those of the steps that it has returned itself."""
+    return (
+        Prerequisite.objects.using(using).filter(depends_on_id=job_id).exclude(position=RETURNED_BY_POSITION)
+    )
+
+
+def enqueue_returned_steps(
+    job_id: int, steps: Sequence[StepRequest], end: StepDependencies, *, notify: bool, using: str
+) -> list[int]:
+    """Insert the steps that a job has returned, make its dependents wait for their `end`, and return their IDs.
+
+    Raise JobCancelled like `prepare_growth()`, and InvalidTask if the steps cannot be enqueued.
+    """
+    added = {
+        dependent: dependent.get_added_prerequisites(end, len(steps))
+        for dependent in prepare_growth(job_id, using=using)
+    }
+    if (count := sum(map(len, added.values()))) > MAX_DEPENDENCIES:
+        raise InvalidTask(
+            f"The job's later steps would get {count} dependencies on the returned group, but the maximum is"
+            f" {MAX_DEPENDENCIES}. Put a single step after the group."
+        )
+    moved_ids = [dependent.job_id for dependent, indexes in added.items() if not indexes]
+    awaited = set(end.prerequisites if added else ()).union(*added.values())
+    steps = [
+        (request._replace(has_dependents=True if index in awaited else None), needs)
+        for index, (request, needs) in enumerate(steps)
+    ]
+    ids = enqueue_workflow(steps, notify=notify, using=using)
+    rows = [
+        (dependent.job_id, ids[index], _choose_position(dependent.job_id, ids[index]), allow_failure or None)
+        for dependent, indexes in added.items()
+        for allow_failure in [dependent.allow_failure or end.allow_failure]
+        for index in indexes
+    ]
+    first_ids = [pk for pk, (_, needs) in zip(ids, steps, strict=True) if not needs.awaited]
+    insert_prerequisites(rows + [(pk, job_id, RETURNED_BY_POSITION, True) for pk in first_ids], using=using)
+    if moved_ids:
+        _select_dependencies(job_id, using).filter(job_id__in=select_ids(moved_ids)).update(
+            depends_on_id=ids[-1]
+        )
+    Job.objects.using(using).filter(pk=job_id, has_dependents=None).update(has_dependents=True)
+    return ids
+
+
+def _choose_position(dependent_id: int, step_id: int) -> int:
+    """Derive the position from the IDs, because several jobs can add prerequisites to one dependent concurrently."""
+    return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]

@@ -59,7 +59,22 @@ def test_every_step_knows_its_workflow(backend, settings) -> None:
 def test_immediate_backend_explains_that_it_has_no_rows(settings) -> None:
     settings.TASKS = {"default": {"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}
     with pytest.raises(RuntimeError, match="ImmediateBackend stores no jobs"):
-        get_workflow(chain(identify.s()).enqueue().workflow_id).cancel()
+        get_workflow(chain(identify.s()).enqueue().workflow_id).jobs.count()
+
+
+@task(takes_context=True)
+def cancel_itself(context, how: str) -> None:
+    assert (get_workflow(context.workflow_id) if how == "workflow" else context.task_result).cancel()
+    context.check()
+
+
+@pytest.mark.parametrize(
+    ("how", "counts"), [("job", {"cancelled": 1, "done": 1}), ("workflow", {"cancelled": 2})]
+)
+def test_task_cancels_itself_with_immediate_backend(settings, how, counts) -> None:
+    settings.TASKS = {"default": {"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}
+    results = cancel_itself.s(how).then(identify.s(), run_anyway=True).enqueue()
+    assert get_workflow(results.workflow_id).counts == counts
 
 
 def test_unknown_ids_and_later_steps_name_no_workflow() -> None:
@@ -87,6 +102,8 @@ def test_commands_show_filter_and_cancel_a_workflow() -> None:
     assert len(json.loads(run_command("list", "--json", "--workflow", results.workflow_id))) == 4
     run_command("cancel", "--workflow", results.workflow_id)
     assert Job.objects.unfinished().count() == 1
+    with pytest.raises(CommandError, match=f"is a step of workflow {results.workflow_id}"):
+        run_command("list", "--workflow", results.ids[1])
     with pytest.raises(CommandError, match="--workflow must be"):
         run_command("cancel", "--workflow", "")
 

@@ -13,13 +13,15 @@ from django.db import connection
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring.workflows import get_workflow_progress
 from django_pgqueue.policies.compensation import REFUSE_RETRIES
 from django_pgqueue.testing import run_jobs
+from tests.admin.helpers import get_page_text
 from tests.policies.test_growth import run  # noqa: F401
 from tests.policies.test_limits_ordered import explain
 from tests.support.concurrency import DatabaseThread
+from tests.support.pruning import build_job_pruner, prune_until_done
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -95,6 +97,51 @@ def test_cancelled_or_deleted_job_is_undone(stop) -> None:
     assert calls == ["undo"]
 
 
+@task
+def fan_out(*names: str) -> Any:
+    return group(work.s(name) for name in names).then(work.s("last"), run_anyway=True)
+
+
+def test_deleting_done_jobs_is_no_failure() -> None:
+    later = work.using(run_after=timedelta(hours=1)).s("later")
+    group(work.s("a"), fan_out.s("b"), later).enqueue(on_failure=undo.s())
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+    assert operations.delete(Job.objects.filter(state="done")).changed == 4
+    run_jobs(until_idle=True, at=timedelta(hours=2))
+    assert calls == ["a", "b", "last", "later"] and not Job.objects.unfinished().exists()
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_deleting_an_unsuccessful_returned_step_is_a_failure(has_failed: bool) -> None:
+    later = work.using(run_after=timedelta(hours=1)).s("later")
+    group(fan_out.s("fails"), later).enqueue(on_failure=undo.s())
+    for _ in range(1 + has_failed):
+        run_jobs()
+    assert operations.delete(Job.objects.get(task=work.module_path, payload__args=["fails"]))
+    run_jobs(until_idle=True, at=timedelta(hours=2))
+    assert calls[-3:] == ["last", "later", "undo"]
+
+
+@pytest.mark.parametrize("name", ["works", "fails"])
+def test_pruning_does_not_change_the_decision(name: str) -> None:
+    later = work.using(run_after=timedelta(hours=1)).s("later")
+    group(fan_out.s(name), later).enqueue(on_failure=undo.s())
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+    prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
+    run_jobs(until_idle=True, at=timedelta(hours=2))
+    assert ("undo" in calls) == (name == "fails")
+    for _ in range(2):  # A done job outlives its unsuccessful later steps.
+        prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
+    assert not Job.objects.exists() and not Prerequisite.objects.exists()
+
+
+def test_external_id_names_the_step_alone() -> None:
+    chain(work.s("fails")).enqueue(on_failure=undo.using(headers={"external_id": "u-1", "tenant": 7}).s())
+    assert Job.objects.latest("pk").headers == {"tenant": 7}
+    run_jobs(until_idle=True)
+    assert Job.objects.with_external_id("u-1").get().task == undo.module_path
+
+
 def test_no_job_can_be_retried_afterwards() -> None:
     results = chain(work.s("a"), work.s("fails"), work.s("b")).enqueue(on_failure=undo.s())
     run_jobs(until_idle=True)
@@ -102,6 +149,24 @@ def test_no_job_can_be_retried_afterwards() -> None:
         assert not operations.retry(job.pk)
     assert "The on_failure step of its workflow has been enqueued" in explain(results[1].id)
     assert len(get_workflow_progress(results.ids[0], using="default").stages) == 3
+
+
+def test_workflow_and_its_step_name_each_other(admin_client) -> None:
+    results = chain(work.s("a"), work.s("fails")).enqueue(on_failure=undo.s())
+    assert "Its on_failure step" not in explain(results[0].id)
+    run_jobs(until_idle=True)
+    settling_id, step_id = results.ids[-1] + 1, Job.objects.get(task=undo.module_path).pk
+    for job_id in (*results.ids, settling_id):
+        assert f"Its on_failure step is job {step_id}: {undo.module_path}, done" in explain(job_id)
+        page = get_page_text(admin_client.get(f"/admin/django_pgqueue/job/{job_id}/change/"))
+        assert f"Its on_failure step: #{step_id}" in page and "Enqueue a new workflow instead" in page
+    assert f"Enqueued by job {settling_id}" in explain(step_id)
+    assert f"Workflow {results.workflow_id}:" in explain(settling_id)
+
+
+def test_single_step_says_how_to_enqueue_it() -> None:
+    with pytest.raises(AttributeError, match=r"Use chain\(step\).enqueue\(\)"):
+        work.s("a").enqueue(on_failure=undo.s())
 
 
 def test_retry_that_commits_before_the_rows_are_locked_prevents_the_step() -> None:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import re
+import threading
+from datetime import timedelta
+from html import unescape
 from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
+from django.db import connection
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
+from django_pgqueue.admin.jobs import actions
+from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job
-from django_pgqueue.operations import workflows
+from django_pgqueue.operations import transitions
+from django_pgqueue.policies import growth
+from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
+from tests.support.concurrency import DatabaseThread
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
@@ -19,6 +29,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 visited: list[str] = []
 broken: set[str] = set()
+has_started, may_return = threading.Event(), threading.Event()
 
 
 @task
@@ -75,6 +86,10 @@ def misbehaves(context, how: str) -> Any:
         misbehaves.get_result(str(context.job_id)).cancel()
     elif how == "unique":
         return echo.using(unique_key="k").s(1)
+    elif how == "list":
+        return [echo.s(1)]
+    elif how == "enqueued":
+        return chain(echo.s(1)).enqueue()
     elif how == "stale":
         Job.objects.filter(pk=context.job_id).update(generation=9)
     return echo.s(1)
@@ -83,6 +98,8 @@ def misbehaves(context, how: str) -> Any:
 @pytest.fixture(autouse=True)
 def _reset() -> None:
     visited.clear()
+    has_started.clear()
+    may_return.clear()
     broken.clear()
 
 
@@ -131,7 +148,7 @@ def test_retry_of_a_returned_step_restores_the_later_steps() -> None:
     assert results.last.return_value == [15, None]
 
 
-def test_lone_job_starts_a_workflow_and_needs_no_join() -> None:
+def test_lone_job_starts_a_workflow() -> None:
     result = crawl.enqueue("r")
     run_jobs(until_idle=True)
     assert get_workflow(result.id).counts.total() == Job.objects.count() == 15
@@ -142,6 +159,7 @@ def test_workflow_returned_after_complete_is_enqueued_and_reported(run, result, 
     results = returns_late.s(result).then(summary.s()).enqueue()
     run()
     assert get_workflow(results.workflow_id).counts == {"done": 3}
+    assert results.last.return_value == [0, result]
     assert caplog.text.count("returned a workflow after its complete() block") == 1
 
 
@@ -153,23 +171,150 @@ def test_cancelled_job_and_invalid_workflow_add_nothing(run, how, state) -> None
     assert results[0].attempts == 1
 
 
+@pytest.mark.parametrize(
+    ("how", "advice"), [("list", "return group(steps)"), ("enqueued", "without calling")]
+)
+def test_mistaken_return_value_says_how_to_add_steps(how, advice) -> None:
+    results = chain(misbehaves.s(how)).enqueue()
+    run_jobs()
+    assert advice in results[0].errors[0].traceback
+
+
 def test_stale_attempt_adds_nothing() -> None:
     misbehaves.enqueue("stale")
     assert len(run_jobs().rejected) == Job.objects.count() == 1
 
 
-def test_cancel_catches_the_steps_that_are_added_meanwhile(monkeypatch) -> None:
+def test_cancel_catches_the_steps_that_are_added_meanwhile() -> None:
     results = crawl.s("r").then(summary.s(), run_anyway=True).enqueue()
 
-    def grow_and_cancel(*args: Any, **kwargs: Any) -> Any:
-        if not visited:
-            run_jobs()
-        return operations.cancel(*args, **kwargs)
+    def grow_first(execute: Any, sql: str, *args: Any) -> Any:
+        if "'cancel_requested'" in sql and not visited:
+            DatabaseThread(run_jobs).result()
+        return execute(sql, *args)
 
-    monkeypatch.setattr(workflows, "cancel", grow_and_cancel)
-    assert get_workflow(results.workflow_id).cancel() == 3
+    with connection.execute_wrapper(grow_first):
+        assert get_workflow(results.workflow_id).cancel() == 3
     run_jobs(until_idle=True)
     assert get_workflow(results.workflow_id).counts == {"done": 1, "cancelled": 3}
+
+
+@task(transactional=True)
+def grows_slowly() -> Any:
+    has_started.set()
+    assert may_return.wait(30)
+    return echo.s(1)
+
+
+@pytest.fixture
+def _short_lock_waits(monkeypatch) -> None:
+    monkeypatch.setattr(transitions, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
+    monkeypatch.setattr(actions, "LOCK_TIMEOUT", timedelta(milliseconds=50))
+
+
+@pytest.mark.usefixtures("_short_lock_waits")
+@pytest.mark.parametrize("how", ["python", "command", "admin"])
+def test_job_whose_row_is_locked_cannot_grow_until_it_is_retried(how, admin_client) -> None:
+    workflow = get_workflow(chain(grows_slowly.s()).enqueue().workflow_id)
+    worker = DatabaseThread(run_jobs)
+    assert has_started.wait(30)
+    if how == "python":
+        assert workflow.cancel() == 0
+    elif how == "command":
+        with pytest.raises(CommandError, match="not changed"):
+            call_command("pgqueue", "jobs", "cancel", "--workflow", str(workflow.id), stdout=StringIO())
+    else:
+        url = f"/admin/django_pgqueue/job/{workflow.id}/cancel-workflow/"
+        fields = re.findall(
+            r'<input type="hidden" name="([^"]+)" value="([^"]*)"', admin_client.post(url).text
+        )
+        admin_client.post(url, {name: unescape(value) for name, value in fields})
+    may_return.set()
+    worker.result()
+    assert get_workflow(workflow.id).counts == {"cancelled": 1}
+    operations.retry(workflow.jobs)
+    run_jobs(until_idle=True)
+    assert get_workflow(workflow.id).counts == {"done": 2}
+
+
+@pytest.mark.usefixtures("_short_lock_waits")
+def test_cancel_waits_for_a_job_that_is_inserting_its_steps() -> None:
+    def pause(**kwargs: Any) -> None:
+        has_started.set()
+        assert may_return.wait(30)
+
+    def resume(execute: Any, sql: str, *args: Any) -> Any:
+        if sql == growth.LOCK_GROWTH:
+            may_return.set()
+        return execute(sql, *args)
+
+    workflow = get_workflow(chain(returns.s()).enqueue().workflow_id)
+    task_enqueued.connect(pause)
+    try:
+        worker = DatabaseThread(run_jobs)
+        assert has_started.wait(30)
+        with connection.execute_wrapper(resume):
+            assert workflow.cancel() == 2
+        worker.result()
+    finally:
+        task_enqueued.disconnect(pause)
+    assert get_workflow(workflow.id).counts == {"done": 1, "cancelled": 2}
+
+
+@pytest.mark.parametrize("batch_size", [1, 1000])
+@pytest.mark.parametrize("run_anyway", [False, True])
+@pytest.mark.parametrize(("first", "expected"), [(crawl.s("r"), [15, None]), (returns.s(), [0, 2])])
+def test_retry_resumes_a_cancelled_workflow_in_order(
+    first, expected, run_anyway, batch_size, monkeypatch
+) -> None:
+    monkeypatch.setattr(transitions, "BATCH_SIZE", batch_size)
+    results = first.then(summary.s(), run_anyway=run_anyway).enqueue()
+    run_jobs()
+    workflow = get_workflow(results.workflow_id)
+    assert workflow.cancel() == 3
+    operations.retry(workflow.jobs)
+    assert Job.objects.get(pk=results.ids[1]).state == "blocked"
+    run_jobs(until_idle=True)
+    assert results.last.return_value == expected
+
+
+def test_later_steps_of_a_returned_group_are_the_users_own() -> None:
+    results = crawl.s("r").then(summary.s()).enqueue()
+    run_jobs()
+    assert operations.cancel(Job.objects.ready()[0]).later_steps == {results.ids[1]}
+    assert Job.objects.count() == 4
+
+
+def test_deleting_a_done_member_of_a_returned_group_cancels_nothing() -> None:
+    results = crawl.s("ra").then(summary.s()).enqueue()
+    run_jobs()
+    run_jobs()
+    assert not operations.delete(
+        Job.objects.filter(state="done", workflow_id=results.workflow_id)
+    ).later_steps
+    run_jobs(until_idle=True)
+    assert results.last.return_value == [7, None]
+
+
+def test_returned_group_must_not_exceed_the_maximum_of_dependencies(monkeypatch) -> None:
+    monkeypatch.setattr(growth, "MAX_DEPENDENCIES", 3)
+    results = crawl.s("r").then(group(echo.s(1), echo.s(2))).enqueue()
+    run_jobs(until_idle=True)
+    assert "Put a single step after the group" in results[0].errors[0].traceback
+    assert Job.objects.count() == 3
+
+
+def test_step_that_was_unblocked_before_a_late_workflow_keeps_its_result() -> None:
+    results = returns_late.s("saved").then(summary.s()).enqueue()
+
+    def unblock_first(execute: Any, sql: str, *args: Any) -> Any:
+        if sql == growth.LOCK_GROWTH:
+            DatabaseThread(StuckWorkflowScanner(using="default").run_once).result()
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(unblock_first):
+        run_jobs(until_idle=True)
+    assert (results.last.return_value, results.last.attempts) == ([0, "saved"], 1)
 
 
 def test_command_also_stops_the_running_jobs_of_a_workflow() -> None:

@@ -7,7 +7,7 @@ on small screens.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -19,14 +19,21 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext
 
-from ...constants import EXTERNAL_ID_HEADER, FINISHED_STATES, UNFINISHED_STATES, WAITING_STATES, State
+from ...constants import (
+    EXTERNAL_ID_HEADER,
+    FINISHED_STATES,
+    UNFINISHED_STATES,
+    WAITING_STATES,
+    WORKFLOW_TASKS,
+    State,
+)
 from ...db.routing import get_queue_database
 from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...monitoring.arguments import JobValueReader
-from ...monitoring.explain import JobHistory, get_dependents, get_job_history
+from ...monitoring.explain import JobHistory, PrerequisiteOrDependentList, get_dependents, get_job_history
 from ...monitoring.history import (
     MAX_HISTORY_ROWS,
     AttemptRecord,
@@ -39,7 +46,7 @@ from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import EMPTY_VALUE, admin_url, render_link, truncate
 from . import actions
-from .workflows import build_workflow_context
+from .workflows import build_workflow_context, describe_settling_job
 
 if TYPE_CHECKING:
     from ..rows import JobRow
@@ -99,6 +106,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         "child_jobs": history.children,
         "child_jobs_url": admin_url("job_changelist", parent=job.pk) if history.has_more_children else "",
         **build_workflow_context(history),
+        "settling_note": describe_settling_job(job) if job.task in WORKFLOW_TASKS else "",
         "workflow": workflow,
         "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages]
         if workflow
@@ -118,9 +126,16 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         ],
         "max_records": MAX_HISTORY_ROWS,
         "dependency_groups": [
-            group for group in (history.prerequisites, get_dependents(job, using)) if group is not None
+            group for group in (history.prerequisites, _get_later_steps(job, using)) if group is not None
         ],
     }
+
+
+def _get_later_steps(job: JobRow, using: str) -> PrerequisiteOrDependentList | None:
+    """Return the job's dependents without the workflow's settling job, which waits for every step."""
+    dependents = get_dependents(job, using)
+    steps = [each for each in dependents.jobs if each.task not in WORKFLOW_TASKS] if dependents else []
+    return replace(dependents, jobs=steps) if dependents and steps else None
 
 
 def _get_redacted_external_id(history: JobHistory, redact: Callable[[Any], Any]) -> Any:

@@ -23,6 +23,7 @@ from ...constants import (
     EXTERNAL_ID_HEADER,
     UNFINISHED_STATES,
     WAITING_STATES,
+    WORKFLOW_TASKS,
     FailureKind,
     State,
     parse_row_id,
@@ -50,6 +51,7 @@ from ..filters import (
 from ..page_state import get_page_state
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
+from .workflows import describe_settling_job
 
 if TYPE_CHECKING:
     from ..rows import JobRow
@@ -396,7 +398,9 @@ def task_summary(job: JobRow) -> str:
 
 def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     yield "task", display.task_name_and_module(job)
-    if job.arguments_text:
+    if job.task in WORKFLOW_TASKS:
+        yield "blocked", describe_settling_job(job)
+    elif job.arguments_text:
         yield "arguments", _render_shortened_line(job.arguments_text)
     if note := getattr(job, "postponement_error", None):
         yield "error", _render_shortened_line(note)

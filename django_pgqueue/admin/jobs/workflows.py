@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
@@ -13,12 +14,15 @@ from ...constants import UNFINISHED_STATES, State
 from ...db.routing import get_queue_database
 from ...db.sql import select_ids
 from ...formatting import format_number
+from ...models import Job
+from ...models.querysets import JobQuerySet
 from ...monitoring.explain import JobHistory
-from ...monitoring.workflows import select_workflow_jobs
-from ...operations.workflows import cancel_workflow_jobs
+from ...monitoring.workflows import find_on_failure_job, select_workflow_jobs
+from ...operations.workflows import cancel_workflow_in_batches
 from ..confirmation import is_action_confirmed
 from ..display import admin_url, render_link
-from .actions import CANCEL, perform_job_action, render_job_confirmation
+from . import actions
+from .actions import CANCEL, render_job_confirmation
 
 if TYPE_CHECKING:
     from .model_admin import JobAdmin
@@ -31,7 +35,12 @@ def build_workflow_context(history: JobHistory) -> dict[str, Any]:
     """Return the template context with the progress of a job's workflow. It is empty for a lone job."""
     if not (counts := history.workflow_counts):
         return {}
+    on_failure = None
+    if history.workflow_id and history.retry_refusal:
+        on_failure = find_on_failure_job(history.workflow_id, get_queue_database())
     return {
+        "on_failure_job": on_failure,
+        "on_failure_url": on_failure and admin_url("job_change", on_failure.pk),
         "workflow_id": history.workflow_id,
         "workflow_done": counts[State.DONE],
         "workflow_total": counts.total(),
@@ -46,6 +55,13 @@ def build_workflow_context(history: JobHistory) -> dict[str, Any]:
             for state in State
             if counts[state]
         ],
+    }
+
+
+def describe_settling_job(job: Job) -> str:
+    """Say what the job that the queue adds for `on_failure` does."""
+    return _("Added by the queue. Enqueues the on_failure step if workflow #%(id)s fails.") % {
+        "id": job.workflow_id
     }
 
 
@@ -67,9 +83,7 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int)
         text = _("This workflow has too many jobs to cancel here. Use the command “%(command)s”.")
         messages.error(request, text % {"command": f"pgqueue jobs cancel --workflow {workflow_id}"})
     elif is_action_confirmed(request):
-        perform_job_action(request, CANCEL, ids)
-        # A job that has finished meanwhile may have added steps.
-        cancel_workflow_jobs(jobs.exclude(pk__in=select_ids(ids)), by=request.user.get_username())
+        _cancel_jobs(request, jobs)
     elif page := render_job_confirmation(
         job_admin,
         request,
@@ -82,3 +96,20 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int)
     ):
         return page
     return HttpResponseRedirect(job_url)
+
+
+def _cancel_jobs(request: HttpRequest, jobs: JobQuerySet) -> None:
+    batches = cancel_workflow_in_batches(
+        CANCEL.operation,
+        jobs,
+        by=request.user.get_username(),
+        using=get_queue_database(),
+        within=actions.LOCK_TIMEOUT,
+        stop_at=time.monotonic() + actions.REQUEST_TIME_LIMIT.total_seconds(),
+    )
+    results = actions.log_batches(request, CANCEL, batches)
+    unprocessed = jobs.exclude(pk__in=select_ids(results)).count()
+    if results or unprocessed:
+        actions.show_action_result_messages(request, CANCEL, results, unprocessed)
+    else:
+        messages.warning(request, _("The workflow has already finished."))

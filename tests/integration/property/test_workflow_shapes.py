@@ -100,12 +100,10 @@ def test_stages_of_random_graphs_are_in_dependency_order() -> None:
         assert_stages_follow_dependencies(build_graph(seed)[0])
 
 
-@pytest.mark.parametrize("read_whole", [workflows.MAX_JOBS_READ_WHOLE, 0])
 @examples
 @given(workflow=WORKFLOWS)
-def test_connected_jobs_show_the_same_stages_in_dependency_order(read_whole: int, workflow: Workflow) -> None:
-    with mock.patch.object(workflows, "MAX_JOBS_READ_WHOLE", read_whole):
-        assert_stages_follow_dependencies(workflow)
+def test_connected_jobs_show_the_same_stages_in_dependency_order(workflow: Workflow) -> None:
+    assert_stages_follow_dependencies(workflow)
 
 
 @mock.patch.object(workflows, "MAX_ADJACENT_STAGES", 100)

@@ -46,6 +46,15 @@ def build_workflows(draw: st.DrawFn, steps: st.SearchStrategy[Step], depth: int 
     return workflow
 
 
+@st.composite
+def build_graphs(draw: st.DrawFn, steps: st.SearchStrategy[Step]) -> Workflow:
+    """Draw a group whose steps name earlier ones in `after()`, and perhaps a step that follows it."""
+    members: list[Step] = []
+    for _ in range(draw(st.integers(1, 4))):
+        members.append(draw(steps).after(*(each for each in members if draw(st.booleans()))))
+    return group(members).then(*draw(st.lists(steps, max_size=1)), run_anyway=draw(st.booleans()))
+
+
 class JobSnapshot(NamedTuple):
     """A job at one moment."""
 
