@@ -2,8 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.db import models
 from django.utils.translation import gettext_lazy as _
+
+from ..constants import State
+
+# A prerequisite with a negative position provides no result. Growth uses two kinds, below any that a workflow is
+# enqueued with. The first links a returned step to the job that returned it, and the others link that job's dependents
+# to the returned steps.
+RETURNED_BY_POSITION = -(2**30)
+ADDED_POSITIONS = range(-(2**31), RETURNED_BY_POSITION)
 
 
 class Prerequisite(models.Model):
@@ -39,3 +49,11 @@ class Prerequisite(models.Model):
 
     def __str__(self) -> str:
         return f"job {self.job_id} depends on job {self.depends_on_id}"
+
+
+def forget_done_jobs(jobs: models.QuerySet[Any], *, using: str) -> None:
+    """Keep the deletion of the done ones among `jobs` from counting as a failure where no result is needed."""
+    done = jobs.model._base_manager.filter(pk__in=jobs.values("pk"), state=State.DONE, has_dependents=True)
+    is_unneeded = models.Q(position__lt=RETURNED_BY_POSITION) | models.Q(position__lt=0, allow_failure=True)
+    dependencies = Prerequisite.objects.using(using).filter(is_unneeded, depends_on_id__in=done.values("pk"))
+    dependencies.exclude(position=RETURNED_BY_POSITION).delete()

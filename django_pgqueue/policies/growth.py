@@ -21,11 +21,10 @@ from ..constants import WORKFLOW_TASKS, EventKind
 from ..db.sql import fetch_all, select_ids
 from ..exceptions import JobCancelled
 from ..models import Event, Job, Prerequisite
+from ..models.prerequisite import ADDED_POSITIONS, RETURNED_BY_POSITION
 from ..tasks.workflows import StepDependencies
 from .workflows import (
-    ADDED_POSITIONS,
     MAX_DEPENDENCIES,
-    RETURNED_BY_POSITION,
     StepRequest,
     enqueue_workflow,
     insert_prerequisites,

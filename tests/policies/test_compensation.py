@@ -102,11 +102,15 @@ def fan_out(*names: str) -> Any:
     return group(work.s(name) for name in names).then(work.s("last"), run_anyway=True)
 
 
-def test_deleting_done_jobs_is_no_failure() -> None:
+@pytest.mark.parametrize(
+    "delete", [operations.delete, lambda jobs: jobs.delete(), lambda jobs: [job.delete() for job in jobs]]
+)
+def test_deleting_done_jobs_is_no_failure(delete) -> None:
     later = work.using(run_after=timedelta(hours=1)).s("later")
     group(work.s("a"), fan_out.s("b"), later).enqueue(on_failure=undo.s())
     run_jobs(until_idle=True, at=timedelta(minutes=1))
-    assert operations.delete(Job.objects.filter(state="done")).changed == 4
+    delete(Job.objects.filter(state="done"))
+    assert Job.objects.count() == 2
     run_jobs(until_idle=True, at=timedelta(hours=2))
     assert calls == ["a", "b", "last", "later"] and not Job.objects.unfinished().exists()
 
