@@ -17,7 +17,7 @@ from typing import NamedTuple
 from django.db.models import F, OuterRef, QuerySet, Subquery
 
 from ..compat import InvalidTask
-from ..constants import WORKFLOW_TASKS, EventKind
+from ..constants import SETTLE_TASK, EventKind
 from ..db.sql import fetch_all, select_ids
 from ..exceptions import JobCancelled
 from ..models import Event, Job, Prerequisite
@@ -43,7 +43,7 @@ class Dependent(NamedTuple):
 
         If there are none, the last returned step takes the returning job's place, and so provides its result.
         """
-        if self.task in WORKFLOW_TASKS:  # The settling job must notice if any step is deleted.
+        if self.task == SETTLE_TASK:  # The settling job must notice if any step is deleted.
             return range(step_count)
         return () if end.has_results else end.prerequisites
 

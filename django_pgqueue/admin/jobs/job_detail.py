@@ -22,9 +22,9 @@ from django.utils.translation import gettext_lazy, pgettext
 from ...constants import (
     EXTERNAL_ID_HEADER,
     FINISHED_STATES,
+    SETTLE_TASK,
     UNFINISHED_STATES,
     WAITING_STATES,
-    WORKFLOW_TASKS,
     State,
 )
 from ...db.routing import get_queue_database
@@ -106,7 +106,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         "child_jobs": history.children,
         "child_jobs_url": admin_url("job_changelist", parent=job.pk) if history.has_more_children else "",
         **build_workflow_context(history),
-        "settling_note": describe_settling_job(job) if job.task in WORKFLOW_TASKS else "",
+        "settling_note": describe_settling_job(job) if job.task == SETTLE_TASK else "",
         "workflow": workflow,
         "stages": [(stage, _render_workflow_stage_badges(stage)) for stage in workflow.stages]
         if workflow
@@ -134,7 +134,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
 def _get_later_steps(job: JobRow, using: str) -> PrerequisiteOrDependentList | None:
     """Return the job's dependents without the workflow's settling job, which waits for every step."""
     dependents = get_dependents(job, using)
-    steps = [each for each in dependents.jobs if each.task not in WORKFLOW_TASKS] if dependents else []
+    steps = [each for each in dependents.jobs if each.task != SETTLE_TASK] if dependents else []
     return replace(dependents, jobs=steps) if dependents and steps else None
 
 

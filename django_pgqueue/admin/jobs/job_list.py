@@ -21,9 +21,9 @@ from django.utils.translation import gettext_lazy, ngettext
 from ...constants import (
     CANCELLATION_KINDS,
     EXTERNAL_ID_HEADER,
+    SETTLE_TASK,
     UNFINISHED_STATES,
     WAITING_STATES,
-    WORKFLOW_TASKS,
     FailureKind,
     State,
     parse_row_id,
@@ -130,7 +130,8 @@ class JobChangeList(BoundedChangeList):
             State.READY: _("Jobs are listed by queue, in the order in which each queue will start them."),
             State.SCHEDULED: _("Jobs are listed in the order in which they become due."),
             State.BLOCKED: _(
-                "Jobs are listed by limit, in the order in which each will unblock them. Workflow steps follow."
+                "Jobs are listed by limit, in the order in which each will unblock them, except that an ordered limit"
+                " ignores priority. Workflow steps follow."
             ),
             State.RUNNING: _("Jobs are listed in the order in which they were enqueued."),
             StateFilter.unfinished: _("Running jobs are listed first."),
@@ -398,7 +399,7 @@ def task_summary(job: JobRow) -> str:
 
 def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     yield "task", display.task_name_and_module(job)
-    if job.task in WORKFLOW_TASKS:
+    if job.task == SETTLE_TASK:
         yield "blocked", describe_settling_job(job)
     elif job.arguments_text:
         yield "arguments", _render_shortened_line(job.arguments_text)

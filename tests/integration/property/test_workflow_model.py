@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from django_pgqueue import DoNotRetry, JobContext, get_workflow, group, operations, task
-from django_pgqueue.constants import WORKFLOW_TASKS
+from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.workflows import Step, Workflow
 from django_pgqueue.testing import run_jobs
@@ -131,7 +131,7 @@ class Simulation:
         assert self.jobs.count() == count
 
     def settle(self) -> None:
-        for job in Job.objects.filter(workflow_id=self.id, task__in=WORKFLOW_TASKS).unfinished():
+        for job in Job.objects.filter(workflow_id=self.id, task=SETTLE_TASK).unfinished():
             if not job.awaits_prerequisites:
                 operations.run_now(job)
                 self.run_alone(job)
