@@ -22,7 +22,7 @@ from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
 from .postponed import PostponedTask
 from .queues import QueueStatus, format_job_count
-from .stalls import ScheduleHealth, StalledConcurrencyLimit
+from .stalls import ScheduleHealth, StalledConcurrencyLimit, fetch_unused_rate_limits
 from .stats import RecentQueueStats
 from .workers import WorkerHealth, WorkerStatus
 
@@ -91,9 +91,13 @@ def classify_queue_health(
     return QueueHealth.IDLE, _("no job is due")
 
 
+def _is_at_concurrency_limit(queue: QueueStatus) -> bool:
+    return queue.concurrency is not None and queue.running >= queue.concurrency
+
+
 def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
     """Return whether the queue is below its concurrency limit and a worker can take its jobs."""
-    if queue.concurrency is not None and queue.running >= queue.concurrency:
+    if _is_at_concurrency_limit(queue):
         return False
     serving = [worker for worker in workers if worker.serves(queue.name)]
     return any(worker.running + worker.prefetched < worker.concurrency for worker in serving)
@@ -282,6 +286,7 @@ class Problem:
 NO_WORKER = "no_worker"
 TOO_MANY_QUEUES = "too_many_queues"
 STALLED_LIMIT = "stalled_limit"
+UNUSED_RATE = "unused_rate"
 LONG_RUNNING = "long_running"
 UNKNOWN_TASK = "unknown_task"
 FAILURES = "failures"
@@ -299,6 +304,7 @@ PROBLEM_TITLES = {
     NO_WORKER: gettext_lazy("No workers"),
     TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
     STALLED_LIMIT: gettext_lazy("Limit is stalled"),
+    UNUSED_RATE: gettext_lazy("No free slot for a rate limit"),
     LONG_RUNNING: gettext_lazy("Long-running job"),
     UNKNOWN_TASK: gettext_lazy("No matching task"),
     FAILURES: gettext_lazy("Repeated failures"),
@@ -330,7 +336,8 @@ def find_queue_problems(
 ) -> Iterator[Problem]:
     """Yield a problem for each queue whose jobs are delayed or have no worker, longest delay first.
 
-    Then yield a warning for each queue in which a worker's result was rejected in the last hour.
+    Then yield a warning for each rate limit whose jobs find no free slot, and for each queue in which a worker's
+    result was rejected in the last hour.
 
     A queue briefly has no worker while its only worker restarts. A missing worker is therefore critical only
     after a job has waited longer than `thresholds.behind_after`.
@@ -361,6 +368,7 @@ def find_queue_problems(
                 text=text % {"queue": queue.name, "health": queue.health.label, "reason": queue.reason},
                 hint=_suggest_fix_for_queue(queue, postponed, using),
             )
+    yield from _find_unused_rate_problems(queues, thresholds, using)
     for queue in queues:
         if rejected := queue.hour.rejected:
             text = ngettext(
@@ -377,6 +385,35 @@ def find_queue_problems(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
             )
+
+
+def _find_unused_rate_problems(
+    queues: Sequence[QueueOverview], thresholds: Thresholds, using: str
+) -> Iterator[Problem]:
+    """Yield a warning for each rate limit that loses starts because the workers of its queue are busy."""
+    names = [
+        queue.name
+        for queue in queues
+        if queue.health in (QueueHealth.BUSY, QueueHealth.BEHIND)
+        and queue.status.ready
+        and queue.status.blocked
+        and not _is_at_concurrency_limit(queue.status)
+    ]
+    for limit in fetch_unused_rate_limits(names, thresholds.behind_after, using=using) if names else ():
+        text = ngettext(
+            "Rate limit %(key)s is unused, because no slot is free for queue %(queue)s; %(count)s job waits",
+            "Rate limit %(key)s is unused, because no slot is free for queue %(queue)s; %(count)s jobs wait",
+            limit.blocked,
+        )
+        count = CappedCount.from_limited_count(limit.blocked)
+        yield Problem(
+            severity=Severity.WARNING,
+            kind=UNUSED_RATE,
+            subject=limit.key,
+            text=text % {"key": limit.key, "queue": limit.oldest_ready.queue, "count": count},
+            hint=_("start more workers, or give them a higher --concurrency"),
+            job_id=limit.oldest_ready.job_id,
+        )
 
 
 def find_paused_queue_problems(

@@ -1,0 +1,68 @@
+"""Tests that the health check and a job's explanation say when a rate limit's jobs find no free slot."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.db.models.functions import Now
+
+from django_pgqueue import operations
+from django_pgqueue.models import Job, LimitState, Worker
+from tests.monitoring.overview import add_job, add_worker, problem_kinds
+from tests.support.commands import run_health
+from tests.support.history import get_history_summary
+from tests.support.jobs import new_jobs
+
+pytestmark = pytest.mark.django_db(transaction=True)
+SECOND, HOUR = timedelta(seconds=1), timedelta(hours=1)
+
+
+def stage_unused_rate(
+    *, blocked: int = 800, ready_for: timedelta = SECOND, rate: float = 14
+) -> tuple[int, int]:
+    """Return the IDs of the job that has the limit's only token, and of a blocked job."""
+    add_worker(ago=-HOUR, running=4)
+    LimitState.objects.create(key="mail", rate=rate, burst=1, tokens=0, reserved_tokens=1)
+    new_jobs(blocked, queue="q", state="blocked", limit_key="mail")
+    ready = add_job(ago=ready_for, limit_key="mail", has_rate_limit=True)
+    return ready.pk, Job.objects.earliest("pk").pk
+
+
+def test_health_and_explanation_say_that_no_slot_is_free() -> None:
+    ready, blocked = stage_unused_rate()
+    (problem,) = operations.overview().problems
+    assert (problem.kind, problem.subject, problem.job_id) == ("unused_rate", "mail", ready)
+    status, line = run_health()
+    assert status == 1 and "no slot is free for queue q; 800 jobs wait" in line
+    (sentence,) = get_history_summary(blocked)
+    assert sentence.startswith(f"blocked: rate limit mail allowed job {ready}")
+    assert sentence.endswith("but no slot is free for queue q")
+
+
+@pytest.mark.parametrize("case", [{"ready_for": -HOUR}, {"rate": 1 / 3600}])
+def test_rate_that_is_being_used_is_no_problem(case) -> None:
+    _, blocked = stage_unused_rate(**case)
+    assert problem_kinds() == []
+    assert "allows the next job in" in get_history_summary(blocked)[0]
+
+
+def test_small_backlog_is_reported_only_after_it_has_waited() -> None:
+    _, blocked = stage_unused_rate(blocked=1)
+    assert problem_kinds() == []
+    Job.objects.filter(pk=blocked).update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    assert problem_kinds() == ["unused_rate"]
+
+
+@pytest.mark.parametrize("cause", ["pause", "no worker", "queue concurrency"])
+def test_other_causes_are_not_blamed_on_slots(cause: str) -> None:
+    _, blocked = stage_unused_rate()
+    if cause == "pause":
+        operations.pause_queue("*")
+    elif cause == "no worker":
+        Worker.objects.all().delete()
+    else:
+        operations.set_queue_concurrency("q", 1)
+        add_job(state="running", lease_until=Now() + HOUR, last_attempted_at=Now())
+    assert "unused_rate" not in problem_kinds()
+    assert get_history_summary(blocked)[0].endswith("but queue q cannot start it")
