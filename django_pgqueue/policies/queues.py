@@ -104,9 +104,9 @@ def claim_within_limits(
     `claim_filter` must name its queues, none of which may be paused. No more than `size.free_slots` jobs are claimed
     from a queue with a concurrency limit, because even a job that has not started counts against the limit.
 
-    With `strict_order`, a queue with a concurrency limit keeps its place between the other queues, at the cost of
-    more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another transaction has locked
-    the queue while one of its jobs could start.
+    While a slot is free, or with `strict_order`, a queue with a concurrency limit keeps its place between the other
+    queues, at the cost of more statements. With `stop_at_locked_queue`, the claim ends at such a queue if another
+    transaction has locked the queue while one of its jobs could start.
     """
     assert claim_filter.queues is not None, "The caller must choose the queues, to leave out the paused ones."
     queues, limit = claim_filter.queues, size.limit
@@ -147,7 +147,8 @@ def claim_within_limits(
                     limit = free_slots
                 claimed += batch
             elif unlimited and name == unlimited[0]:  # One statement covers several unlimited queues.
-                names = list(takewhile(unlimited.__contains__, queues[index:])) if strict_order else unlimited
+                keeps_order = strict_order or slots > 0
+                names = list(takewhile(unlimited.__contains__, queues[index:])) if keeps_order else unlimited
                 claimed += claim_more(names, limit=limit - len(claimed), free_slots=slots)
                 unlimited = unlimited[len(names) :]
                 if strict_order:  # The claim may have stopped at a job that cannot be prefetched.

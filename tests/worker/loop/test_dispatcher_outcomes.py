@@ -23,7 +23,7 @@ from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job
-from tests.worker.factories import make_claimed_job
+from tests.worker.factories import make_claimed_job, make_pacer
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -34,6 +34,7 @@ class DispatcherHarness:
     def __init__(self, queues: tuple[str, ...] | None = None) -> None:
         reporter = JobOutcomeReporter(name="test")
         self.registry = LeaseRegistry(threading.Event())
+        limits = LimitUnblocker(using="default")
         self.dispatcher = Dispatcher(
             using="default",
             registry=self.registry,
@@ -43,7 +44,8 @@ class DispatcherHarness:
                 UnimportableTaskTracker(),
                 LiveWorkerCounts(),
             ),
-            unblockers=[LimitUnblocker(using="default")],
+            unblockers=[limits],
+            pacer=make_pacer(limits, self.registry),
             reporter=reporter,
         )
 
