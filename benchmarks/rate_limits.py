@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from functools import partial
 
 from .bench import BenchmarkRun
@@ -21,11 +22,15 @@ def measure_rate_limits(bench: BenchmarkRun) -> None:
 def measure_rate(bench: BenchmarkRun, rate: int, workers: int) -> None:
     """Record the peak start rate, and the mean after the warm-up."""
     starts = get_start_times(bench, rate, workers)
-    peak = max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
     first = starts[bisect_left(starts, starts[0] + bench.sizes.warm_up_seconds)]
     mean = Window(first, starts[-1] - first).calculate_rate(starts)
     bench.results.add(f"rate/{rate}/{workers}/mean", mean, "starts/s")
-    bench.results.add(f"rate/{rate}/{workers}/peak", peak, "starts/s")
+    bench.results.add(f"rate/{rate}/{workers}/peak", count_busiest_second(starts), "starts/s")
+
+
+def count_busiest_second(starts: Sequence[float]) -> int:
+    """Return the most starts in any one second, given their times in order."""
+    return max((bisect_left(starts, start + 1) - index for index, start in enumerate(starts)), default=0)
 
 
 def get_start_times(bench: BenchmarkRun, rate: int, workers: int) -> list[float]:
