@@ -16,6 +16,7 @@ from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
 from .results import Results
 from .server import LATEST_RESULTS, server_url
+from .sharing import measure_sharing
 from .workloads import measure_mixed_jobs, measure_workloads
 
 BENCHMARKS = {
@@ -30,6 +31,7 @@ BENCHMARKS = {
     "memory": measure_memory,
     "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,
+    "sharing": measure_sharing,
 }
 
 

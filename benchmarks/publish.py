@@ -22,6 +22,8 @@ from .overhead import CASES as OVERHEAD_CASES
 from .project import ROOT
 from .rate_limits import CASES
 from .results import Results, format_number
+from .sharing import CASES as SHARING_CASES
+from .sharing import WAITING_KEYS
 from .workloads import BURST_WORKERS
 from .workloads import CASES as WORKLOAD_CASES
 
@@ -264,6 +266,32 @@ def render_rate_limits(results: Results) -> str:
     return render_table(("Limit", "Workers", "Delivered", "Busiest second"), rows)
 
 
+def render_sharing(results: Results) -> str:
+    def format_starts(name: str) -> str:
+        return (
+            format_number(results.median(f"sharing/{name}")) if f"sharing/{name}" in results.samples else ""
+        )
+
+    rows = [
+        (
+            case.measured.describe(),
+            case.describe_neighbors(),
+            Tuning(case.workers, case.options).describe(),
+            format_starts(name),
+            format_starts(f"{name}/neighbors"),
+        )
+        for name, case in SHARING_CASES.items()
+    ]
+    pick_ups = [
+        f"While {keys:,} other limit keys waited, a new key's job started "
+        f"{format_median(results, f'sharing/keys/{keys}/enqueue-many')} after `enqueue_many()`, and "
+        f"{format_median(results, f'sharing/keys/{keys}/second-enqueue')} after a second `enqueue()`."
+        for keys in WAITING_KEYS
+    ]
+    header = ("Backlog", "Neighbors", "Workers and options", "Starts/s", "Neighbors' starts/s")
+    return f"{render_table(header, rows)}\n\n{' '.join(pick_ups)}"
+
+
 def render_server(results: Results) -> str:
     return f"PostgreSQL ran with {results.facts['server']}."
 
@@ -282,6 +310,7 @@ SECTIONS = {
     "memory": render_memory,
     "idle": render_idle,
     "rate-limits": render_rate_limits,
+    "sharing": render_sharing,
     "server": render_server,
 }
 

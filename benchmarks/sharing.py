@@ -25,6 +25,11 @@ class Backlog(NamedTuple):
     queue: str
     milliseconds: int
 
+    def describe(self) -> str:
+        """Return the task's rate, or else the length of its jobs."""
+        rate = self.task_name.partition("rate_")[2]
+        return f"`Rate({rate})`" if rate else f"Jobs of {self.milliseconds:,} ms"
+
 
 class Case(NamedTuple):
     """A backlog whose starts are measured, and the backlogs that compete with it for slots."""
@@ -33,6 +38,15 @@ class Case(NamedTuple):
     neighbors: Sequence[Backlog] = ()
     options: str = ""
     workers: int = 1
+
+    def describe_neighbors(self) -> str:
+        """Return the length of the neighbors' jobs, and where they wait."""
+        if not self.neighbors:
+            return "None"
+        first, count = self.neighbors[0], len(self.neighbors)
+        if first.queue == self.measured.queue:
+            return f"{first.describe()} in the same queue"
+        return f"{first.describe()} in " + (f"{count} other queues" if count > 1 else "another queue")
 
 
 def build_neighbors(milliseconds: int, queues: int = 1) -> list[Backlog]:

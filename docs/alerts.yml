@@ -32,6 +32,13 @@ groups:
           severity: warning
         annotations:
           summary: Long-running jobs occupy a concurrency limit and block other jobs.
+      - alert: RateLimitUnused
+        expr: max by (database) (pgqueue_problems_by_kind{kind="unused_rate"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Rate-limited jobs find no free slot, and start more slowly than their rate allows.
       - alert: JobRunningTooLong
         expr: max by (database) (pgqueue_problems_by_kind{kind="long_running"}) > 0
         for: 1m

@@ -19,6 +19,7 @@ from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.policies.limits import unblock_jobs
 from tests.monitoring.overview import add_worker, problem_kinds
+from tests.monitoring.test_unused_rates import stage_unused_rate
 from tests.project.docs.blocks import ROOT
 from tests.support.commands import run_health, run_status
 from tests.support.jobs import claim_one, new_job, new_jobs
@@ -292,6 +293,7 @@ def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
         "ScheduledRunFailed": stage_failed_schedule,
         "LimitStalled": stage_stalled_limit,
         "JobRunningTooLong": stage_long_running_job,
+        "RateLimitUnused": stage_unused_rate,
         "QueuePaused": lambda: Job.objects.filter(pk=job_id).update(
             enqueued_at=Now() - HOUR, run_after=Now() - HOUR
         ),
