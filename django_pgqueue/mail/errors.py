@@ -53,6 +53,10 @@ _SOCKET_ERROR_MODULES = {"builtins", "http.client", "smtplib", "ssl"}
 
 def is_permanent_error(error: Exception) -> bool:
     """Return whether every later attempt would get the same error."""
+    if isinstance(error, smtplib.SMTPConnectError):
+        return (
+            False  # A greeting says nothing about the message. Servers also use 554 for too many connections.
+        )
     if replies := _get_smtp_replies(error):
         return all(is_permanent_reply(code, text) for code, text in replies)
     if (status := _get_http_status(error)) is not None:

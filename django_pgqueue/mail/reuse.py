@@ -21,7 +21,7 @@ from ..compat import register_at_fork, task_backends
 from ..conf.email import get_email_task_backend
 from ..jobs.lease import seconds_since_boot
 from ..jobs.running.local_job import LocalJob
-from ..models import Queue
+from ..models import Job, Queue
 from ..tasks.backends import is_queue_backend
 
 IDLE_SECONDS = 1.0
@@ -91,8 +91,14 @@ def _may_keep_connection(job: LocalJob) -> bool:
     backend = task_backends[get_email_task_backend()]
     if not (is_queue_backend(backend) and backend.has_workers):
         return False
-    # A queue's concurrency may stand for the server's limit on connections, which idle ones would exceed.
-    return not Queue.objects.using(job.using).filter(name=job.lease.queue, concurrency__isnull=False).exists()
+    # Idle connections count toward a server's limit, for which a queue's concurrency may stand.
+    limited = Queue.objects.using(job.using).filter(name=job.lease.queue, concurrency__isnull=False)
+    return _is_email_next(job) and not limited.exists()
+
+
+def _is_email_next(job: LocalJob) -> bool:
+    jobs = Job.objects.using(job.using).claimable().filter(queue=job.lease.queue)
+    return jobs.values_list("task", flat=True).first() == job.lease.task
 
 
 def _close_idle_connection(timer: threading.Timer, seconds: float = QUIT_TIMEOUT_SECONDS) -> None:

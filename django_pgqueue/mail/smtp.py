@@ -6,6 +6,7 @@ server had the message. Wrapping the open connection's methods also works for a 
 
 from __future__ import annotations
 
+import math
 import smtplib
 import socket
 from collections.abc import Sequence
@@ -16,17 +17,19 @@ from .errors import describe_reply, is_permanent_reply
 from .recipients import RecipientLog
 
 _CHUNK_BYTES = 16 * 1024
+# How long a reused connection has for its first reply. A firewall may have dropped it silently.
+REUSE_TIMEOUT_SECONDS = 3.0
 
 
 class ReuseFailed(Exception):
-    """Raised if a reused connection fails before the server can have the message, so a new connection may send it."""
+    """Raised if a reused connection has failed and the server cannot have the message, so a new one may send it."""
 
 
 class SmtpObserver:
     """Sends only to the pending recipients, and records what the server replies for each.
 
     The server may have closed a reused connection, or may refuse more than some number of messages in a session. With
-    `is_reused`, any error or refusal before the message's end therefore raises ReuseFailed, and is not recorded.
+    `is_reused`, any refusal, or an error before the message's end, therefore raises ReuseFailed, and is not recorded.
 
     Attributes:
         was_used: Whether the backend has sent through the connection.
@@ -41,6 +44,7 @@ class SmtpObserver:
         self._client, self._log, self._is_reused = client, log, is_reused
         self._envelope: list[str] = []  # The recipients that the server has agreed to.
         self._is_transmitted = False
+        self._timeout: float | None = None  # A reused socket's usual timeout.
         self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
         vars(client).update(sendmail=self.sendmail, rcpt=self.rcpt, send=self.send)
         # Otherwise, the kernel buffers megabytes, and their upload counts toward the timeout for the reply.
@@ -59,6 +63,9 @@ class SmtpObserver:
         if not pending:
             return {}
         self._envelope, self._is_transmitted = [], False
+        if self._is_reused and (sock := self._client.sock):
+            self._timeout = sock.gettimeout()
+            sock.settimeout(min(self._timeout or math.inf, REUSE_TIMEOUT_SECONDS))
         try:
             refusals = self._sendmail(from_addr, pending, *args, **kwargs)
         except Exception as error:
@@ -67,12 +74,16 @@ class SmtpObserver:
             self.error = error
             if isinstance(error, smtplib.SMTPDataError) and self._is_transmitted and error.smtp_code >= 400:
                 self._log.record_not_sent(self._envelope)
+                if self._is_reused:
+                    raise ReuseFailed from None
             raise
         self._log.record_accepted(self._envelope)
         return refusals
 
     def rcpt(self, recip: str, *args: Any, **kwargs: Any) -> tuple[int, bytes]:
         """Name a recipient, and remember the server's reply."""
+        if self._is_reused and (sock := self._client.sock):
+            sock.settimeout(self._timeout)
         code, text = reply = self._rcpt(recip, *args, **kwargs)
         if code in (250, 251):
             self._envelope.append(recip)

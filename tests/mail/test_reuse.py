@@ -2,6 +2,7 @@
 
 import os
 import smtplib
+import socket
 import threading
 import warnings
 from collections import Counter
@@ -18,6 +19,7 @@ from django.utils.functional import lazy
 from django_pgqueue import operations
 from django_pgqueue.exceptions import JobTimeout
 from django_pgqueue.mail import delivery, reuse
+from django_pgqueue.mail import smtp as observer
 from django_pgqueue.mail.messages import encode_message
 from django_pgqueue.mail.recipients import RecipientLog
 from django_pgqueue.models import Failure, Job
@@ -29,11 +31,13 @@ from tests.mail.smtp_server import MailServer
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 ADA, BOB, EVE = "ada@example.com", "bob@example.com", "eve@example.com"
+is_email_next = reuse._is_email_next
 
 
 @pytest.fixture(autouse=True)
 def started_server(server: MailServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reuse, "IDLE_SECONDS", 600)
+    monkeypatch.setattr(reuse, "_is_email_next", Mock(return_value=True))
     server.start()
 
 
@@ -57,6 +61,40 @@ def test_messages_share_a_connection_but_not_their_recipients(server: MailServer
     assert [send(ADA, BOB), send(ADA), send(EVE)] == ["done"] * 3
     assert [envelope.rcpt_tos for envelope in server.envelopes] == [[ADA, BOB], [ADA], [EVE]]
     assert (server.connection_count, server.quit_count) == (1, 0)
+
+
+def test_connection_is_kept_only_for_a_waiting_email(server: MailServer, monkeypatch: Any) -> None:
+    monkeypatch.setattr(reuse, "_is_email_next", is_email_next)
+    for to in (ADA, BOB, EVE):
+        mail.send_mail("Hi", "Text", None, [to])
+    assert len(run_jobs().done) == 3
+    assert (server.connection_count, server.quit_count) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "behavior", [("DATA", "421 Bye"), ("DATA", "554 Too many messages"), ("MAIL", "stall")]
+)
+def test_late_refusal_or_silence_costs_no_attempt(
+    server: MailServer, monkeypatch: Any, behavior: Any
+) -> None:
+    monkeypatch.setattr(observer, "REUSE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(delivery, "SMTP_TIMEOUT_SECONDS", 3600)
+    server.after_first_message = behavior
+    assert [send(ADA), send(BOB)] == ["done"] * 2
+    assert server.copies == Counter([ADA, BOB])
+    assert not Failure.objects.exists()
+
+
+def test_refused_connection_is_retried(configure: Any) -> None:
+    def refuse() -> None:
+        with listener.accept()[0] as client:
+            client.sendall(b"554 Too many connections\r\n")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        configure("django.core.mail.backends.smtp.EmailBackend", port=listener.getsockname()[1])
+        threading.Thread(target=refuse, daemon=True).start()
+        assert send(ADA) == "scheduled"
+    assert "Too many connections" in Failure.objects.get().message
 
 
 def test_idle_connection_is_closed(server: MailServer, monkeypatch: pytest.MonkeyPatch) -> None:
