@@ -92,12 +92,16 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
          LIMIT 10000)
         UNION ALL
         -- Workflow jobs whose last prerequisites have finished. This is a lower bound, from the first waiting jobs.
-        SELECT dependent.queue FROM (
+        SELECT j.queue FROM (
             SELECT id, queue FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
-            ORDER BY id LIMIT 500) AS dependent
+            ORDER BY id LIMIT 500) AS j
         WHERE NOT EXISTS (
-            SELECT FROM (SELECT depends_on_id FROM django_pgqueue_prerequisite WHERE job_id = dependent.id
-                         ORDER BY position DESC LIMIT 20) AS p
+            SELECT FROM (
+                (SELECT * FROM django_pgqueue_prerequisite WHERE job_id = j.id AND position >= -1073741824 ORDER BY position DESC
+                 LIMIT 20)
+                UNION ALL
+                (SELECT * FROM django_pgqueue_prerequisite WHERE job_id = j.id AND position < -1073741824 ORDER BY position DESC
+                 LIMIT 20)) AS p
             WHERE (SELECT state FROM django_pgqueue_job WHERE id = p.depends_on_id)
                 IN ('scheduled', 'blocked', 'ready', 'running'))
         UNION ALL

@@ -13,6 +13,7 @@ from ..jobs.claim import READY_QUEUES
 from ..models.querysets import IS_HELD_SQL
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
 from ..policies.queues import IS_PAUSED
+from ..policies.workflows import ADDED_PREREQUISITES, DECLARED_PREREQUISITES
 from .queues import MAX_LISTED_QUEUES
 
 # The queue name under which work is counted if any worker can do it.
@@ -63,12 +64,16 @@ DEMAND = f"""
          LIMIT {MAX_COUNTED_JOBS})
         UNION ALL
         -- Workflow jobs whose last prerequisites have finished. This is a lower bound, from the first waiting jobs.
-        SELECT dependent.queue FROM (
+        SELECT j.queue FROM (
             SELECT id, queue FROM django_pgqueue_job WHERE state = 'blocked' AND awaits_prerequisites IS NOT NULL
-            ORDER BY id LIMIT {MAX_CHECKED_DEPENDENTS}) AS dependent
+            ORDER BY id LIMIT {MAX_CHECKED_DEPENDENTS}) AS j
         WHERE NOT EXISTS (
-            SELECT FROM (SELECT depends_on_id FROM django_pgqueue_prerequisite WHERE job_id = dependent.id
-                         ORDER BY position DESC LIMIT {MAX_CHECKED_PREREQUISITES}) AS p
+            SELECT FROM (
+                ({DECLARED_PREREQUISITES}
+                 LIMIT {MAX_CHECKED_PREREQUISITES})
+                UNION ALL
+                ({ADDED_PREREQUISITES}
+                 LIMIT {MAX_CHECKED_PREREQUISITES})) AS p
             WHERE (SELECT state FROM django_pgqueue_job WHERE id = p.depends_on_id)
                 IN ('scheduled', 'blocked', 'ready', 'running'))
         UNION ALL

@@ -11,9 +11,12 @@ cancellation find the new jobs.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
+from datetime import timedelta
 from typing import NamedTuple
 
+from django.db import connections
 from django.db.models import F, OuterRef, QuerySet, Subquery
 
 from ..compat import InvalidTask
@@ -23,12 +26,7 @@ from ..exceptions import JobCancelled
 from ..models import Event, Job, Prerequisite
 from ..models.prerequisite import ADDED_POSITIONS, RETURNED_BY_POSITION
 from ..tasks.workflows import StepDependencies
-from .workflows import (
-    MAX_DEPENDENCIES,
-    StepRequest,
-    enqueue_workflow,
-    insert_prerequisites,
-)
+from .workflows import JOIN_DEPENDENTS, MAX_DEPENDENCIES, StepRequest, enqueue_workflow, insert_prerequisites
 
 
 class Dependent(NamedTuple):
@@ -48,16 +46,24 @@ class Dependent(NamedTuple):
         return () if end.has_results else end.prerequisites
 
 
-# Takes an advisory lock for each job, until the end of the transaction. Reads no table.
-LOCK_GROWTH = """
-    SELECT pg_advisory_xact_lock(hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int)
-    FROM unnest(%(ids)s::bigint[]) AS id
+# A job's advisory lock lasts until the end of the transaction. The server has room for only some thousands.
+_GROWTH_KEY = "hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int"
+LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM (SELECT %(id)s::bigint AS id) AS job"
+# Locks only the running jobs, found by primary key, and returns those that are inserting steps.
+TRY_LOCK_GROWTH = f"""
+    WITH job AS MATERIALIZED (SELECT id, state FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]))
+    SELECT id FROM job WHERE CASE WHEN state = 'running' THEN NOT pg_try_advisory_xact_lock({_GROWTH_KEY}) END
 """
+GROWTH_POLL_SECONDS = 0.02
 
 
-def wait_for_growth(job_ids: Collection[int], *, using: str) -> None:
+def wait_for_growth(job_ids: Collection[int], *, within: timedelta, using: str) -> None:
     """Wait for those of the jobs that are inserting steps. The others cannot begin to until this transaction ends."""
-    fetch_all(LOCK_GROWTH, {"ids": sorted(job_ids)}, using)
+    deadline = time.monotonic() + within.total_seconds()
+    while job_ids := [pk for (pk,) in fetch_all(TRY_LOCK_GROWTH, {"ids": list(job_ids)}, using)]:
+        if time.monotonic() >= deadline:
+            return
+        time.sleep(GROWTH_POLL_SECONDS)
 
 
 def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
@@ -65,7 +71,7 @@ def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
 
     Raise JobCancelled if the job's cancellation was requested, because the new jobs would escape it.
     """
-    wait_for_growth([job_id], using=using)
+    fetch_all(LOCK_GROWTH, {"id": job_id}, using)
     # Ordering by `id + 0` makes PostgreSQL use pgqueue_event_job instead of the primary key.
     requests = Event.objects.filter(
         job_id=job_id,
@@ -77,10 +83,8 @@ def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
         .filter(pk=job_id)
         .annotate(last_request=Subquery(requests.values("kind")[:1]))
     )
-    cancel_requested_at, last_request = job.values_list("cancel_requested_at", "last_request").first() or (
-        None,
-        None,
-    )
+    row = job.values_list("cancel_requested_at", "last_request").first()
+    cancel_requested_at, last_request = row or (None, None)
     if cancel_requested_at or last_request == EventKind.CANCEL_REQUESTED:
         raise JobCancelled(job_id)
     task = Subquery(Job.objects.filter(pk=OuterRef("job_id")).values("task"))
@@ -141,3 +145,33 @@ def enqueue_returned_steps(
 def _choose_position(dependent_id: int, step_id: int) -> int:
     """Derive the position from the IDs, because several jobs can add prerequisites to one dependent concurrently."""
     return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]
+
+
+# The dependencies that growth has moved from the given jobs to their returned steps, each with the outermost such job.
+# The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already if not.
+# Takes no locks. Index: pgqueue_prereq_depends_on.
+MOVED_DEPENDENCIES = f"""
+    WITH RECURSIVE returned (origin, first_id, id) AS (
+        SELECT depends_on_id, job_id, job_id FROM django_pgqueue_prerequisite
+        WHERE depends_on_id = ANY (%(ids)s::bigint[]) AND position = {RETURNED_BY_POSITION}
+        UNION
+        SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
+    )
+    SELECT p.job_id, p.position, min(origin) FROM returned CROSS JOIN LATERAL (
+        SELECT job_id, position FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
+    WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION} GROUP BY 1, 2
+"""
+# Locks the dependencies, by primary key.
+MOVE_DEPENDENCIES = """
+    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = moved.origin
+    FROM unnest(%s::bigint[], %s::int[], %s::bigint[]) AS moved (job_id, position, origin)
+    WHERE p.job_id = ANY (%s::bigint[]) AND (p.job_id, p.position) = (moved.job_id, moved.position)
+"""
+
+
+def take_back_dependents(job_ids: Collection[int], *, using: str) -> None:
+    """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
+    if job_ids and (rows := fetch_all(MOVED_DEPENDENCIES, {"ids": list(job_ids)}, using)):
+        dependent_ids, positions, origins = map(list, zip(*rows, strict=True))
+        with connections[using].cursor() as cursor:
+            cursor.execute(MOVE_DEPENDENCIES, [dependent_ids, positions, origins, dependent_ids])

@@ -22,7 +22,7 @@ def stage_unused_rate(
     *, blocked: int = 800, ready_for: timedelta = SECOND, rate: float = 14
 ) -> tuple[int, int]:
     """Return the IDs of the job that has the limit's only token, and of a blocked job."""
-    add_worker(ago=-HOUR, running=4)
+    add_worker("full", ago=-HOUR, running=4)
     LimitState.objects.create(key="mail", rate=rate, burst=1, tokens=0, reserved_tokens=1)
     new_jobs(blocked, queue="q", state="blocked", limit_key="mail")
     ready = add_job(ago=ready_for, limit_key="mail", has_rate_limit=True)

@@ -11,13 +11,14 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job
-from django_pgqueue.operations import transitions
+from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
+from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
@@ -244,9 +245,10 @@ def test_cancel_waits_for_a_job_that_is_inserting_its_steps() -> None:
         assert may_return.wait(30)
 
     def resume(execute: Any, sql: str, *args: Any) -> Any:
-        if sql == growth.LOCK_GROWTH:
+        result = execute(sql, *args)
+        if sql == growth.TRY_LOCK_GROWTH:
             may_return.set()
-        return execute(sql, *args)
+        return result
 
     workflow = get_workflow(chain(returns.s()).enqueue().workflow_id)
     task_enqueued.connect(pause)
@@ -322,3 +324,63 @@ def test_command_also_stops_the_running_jobs_of_a_workflow() -> None:
     claim_one()
     call_command("pgqueue", "jobs", "cancel", "--workflow", str(results.workflow_id), stdout=StringIO())
     assert not Job.objects.unfinished().filter(cancel_requested_at=None).exists()
+
+
+@task
+def count_visits(depth: int) -> Any:
+    """Return the number of visits, through `depth` levels of returned chains."""
+    visited.append("count")
+    if depth and "returning" not in broken:
+        return chain(count_visits.s(0), count_visits.s(depth - 1))
+    return len(visited)
+
+
+@pytest.mark.parametrize(("depth", "is_plain", "visits"), [(1, False, 6), (2, False, 10), (2, True, 6)])
+def test_later_step_gets_the_new_result_of_a_job_that_is_retried_with_it(depth, is_plain, visits) -> None:
+    results = count_visits.s(depth).then(summary.s()).enqueue()
+    run_jobs(until_idle=True)
+    if is_plain:
+        broken.add("returning")
+    operations.retry(list(results.ids), include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=results.ids[1]).result == [visits, visits]
+
+
+def test_cancel_takes_no_advisory_lock_for_a_waiting_job() -> None:
+    ids = group(echo.s(number) for number in range(5)).enqueue().ids
+    claim_one()
+    with transaction.atomic(), connection.cursor() as cursor:
+        growth.wait_for_growth(ids, within=timedelta(0), using="default")
+        cursor.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+        assert cursor.fetchone() == (1,)
+
+
+def test_cancel_gives_up_on_a_worker_that_stalls_while_it_inserts_steps(monkeypatch) -> None:
+    def stall(**kwargs: Any) -> None:
+        has_started.set()
+        may_return.wait(60)
+
+    monkeypatch.setattr(transitions, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
+    monkeypatch.setattr(workflows, "MAX_GROWTH_WAIT_SECONDS", 0.05)
+    workflow = get_workflow(chain(returns.s()).enqueue().workflow_id)
+    task_enqueued.connect(stall)
+    try:
+        worker = DatabaseThread(run_jobs)
+        assert has_started.wait(20)
+        assert workflow.cancel() == 0
+        assert Job.objects.count() == 1
+    finally:
+        may_return.set()
+        task_enqueued.disconnect(stall)
+    worker.result()
+
+
+@task
+def returns_later() -> Any:
+    return group([echo.using(run_after=timedelta(days=1)).s(1)])
+
+
+def test_step_that_waits_for_returned_jobs_is_no_demand() -> None:
+    group(returns_later.s() for _ in range(25)).then(summary.s()).enqueue()
+    run_jobs()
+    assert fetch_worker_demand_by_queue(using="default") == {}
