@@ -12,13 +12,14 @@ thread that is using its connection.
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -28,8 +29,18 @@ from psycopg.abc import AdaptContext
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from ..current_job import CURRENT_JOB
-from .driver import RawConnection, execute_interruptibly, execute_raw, interruptible_query
+from .driver import (
+    RawConnection,
+    execute_interruptibly,
+    execute_raw,
+    execute_with_timeout,
+    interruptible_query,
+    read_reply,
+)
 from .sql import OWN_STATEMENT
+
+if TYPE_CHECKING:
+    from psycopg.pq.abc import PGresult
 
 # Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
 MAX_CACHED_CHARS = 4000
@@ -51,6 +62,7 @@ _CUSTOM_SETTING = re.compile(
 )
 _SETTING_IN_PARAMETER = re.compile(r"""\bset_config"?\s*\(\s*[%$]""")
 _CUSTOM_NAME = re.compile(r"[^\W\d][\w$]*(?:\.[\w$]+)+")
+_DROPS_PREPARED = re.compile(r"\b(?:deallocate|discard)\b", re.IGNORECASE)
 # The methods in which a backend sees a session begin, end or run a query.
 _SESSION_METHODS = frozenset(
     {
@@ -150,9 +162,7 @@ class Session:
             lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
         is_used: Whether the current job has run a statement.
-        can_prepare: Whether a statement that SQL's PREPARE has created lasts until the next reset. A pooler, Django's
-            pool and psycopg's own prepared statements can each discard it earlier.
-        has_prepared_start: Whether `jobs.start` has prepared its statement since the last `reset()`.
+        prepared: The names of the statements that the worker has created with PREPARE, which a reset keeps.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
@@ -165,22 +175,28 @@ class Session:
         self.is_lost = self.is_used = self.needs_setup = self.has_custom_setting = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
-        self.can_prepare = self.is_direct and not self._is_pooled and raw.prepare_threshold is None
-        self.has_prepared_start = False
+        # A pooler, Django's pool and psycopg's own prepared statements can each discard the worker's.
+        self._can_prepare = self.is_direct and not self._is_pooled and raw.prepare_threshold is None
+        self.prepared: set[str] = set()
         raw.cursor_factory = _build_watching_cursor(raw.cursor_factory, self)
         raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
         self._client_settings = _get_client_settings(raw)
-        self._reset_sql = _build_reset_sql(connection, settings)
-        self._may_have_prepared = not self.is_direct or raw.prepare_threshold is not None
+        self._restore_sql = _build_restore_sql(connection, settings)
 
-    def record_statement(self, cursor: AdaptContext, statement: object, params: object = None) -> None:
-        """Note a statement that is about to run. `params` is None if the parameters are unknown."""
+    def record_use(self) -> None:
+        """Note that a statement is about to run."""
         self.is_used = True
         if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
             job.connections.statement_count += 1
+
+    def record_statement(self, cursor: AdaptContext, statement: object, params: object = None) -> None:
+        """Like `record_use()`, for a statement that may change the session. `params` is None if they are unknown."""
+        self.record_use()
         is_familiar = is_familiar_statement(statement)
         if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
             self.has_custom_setting = names_custom_setting(statement, params, cursor)
+        if self.needs_setup and _DROPS_PREPARED.search(str(statement)):
+            self._can_prepare = False  # A receiver of `connection_created` does this after every reset.
         if self.change is not None or is_familiar:
             return
         self.needs_reset = True
@@ -194,18 +210,23 @@ class Session:
         self.change, self.needs_setup, self.has_custom_setting = None, False, False
         self.needs_reset = self.needs_reset and self._is_pooled
 
+    def can_use_prepared(self, raw: RawConnection) -> bool:
+        """Return whether the `prepared` statements still exist, and the worker may add another."""
+        return self._can_prepare and not self.needs_reset and raw.prepare_threshold is None
+
     def can_be_reset(self, raw: RawConnection) -> bool:
         """Return whether the connection's psycopg settings, such as `read_only`, are still the original ones."""
         return bool(_get_client_settings(raw) == self._client_settings)
 
     def reset(self, raw: RawConnection) -> None:
-        """Clear the session's state, in one round trip. The connection must be idle and use autocommit.
+        """Clear the session's state. The connection must be idle and use autocommit.
 
         Raises:
             psycopg.Error: If a statement fails.
         """
-        self.has_prepared_start = False
-        execute_raw(raw, self._get_reset_sql())
+        result = execute_raw(raw, _DISCARD + self._restore_sql)
+        if self.is_direct and (deallocate := self._reconcile_prepared(result, raw)):
+            execute_raw(raw, deallocate)
         # Discard the notifications from a job's LISTEN, which libpq and psycopg both buffer.
         while raw.pgconn.notifies():
             pass
@@ -213,20 +234,39 @@ class Session:
         self.needs_reset, self.change, self.needs_setup = False, None, True
 
     def start_reset(self, raw: RawConnection) -> None:
-        """Like `reset()`, but keep the prepared start and do not wait. Call `read_reply()` before the next query.
+        """Like `reset()` on a direct connection, but do not wait. Call `finish_reset()` before the next query.
 
         Raises:
             psycopg.Error: If the statements cannot be sent.
         """
-        raw.pgconn.send_query(self._get_reset_sql())
+        restore = self._restore_sql
+        if self._can_prepare:
+            prepare = b"" if _RESET in self.prepared else b"PREPARE pgqueue_reset AS %s; " % restore
+            restore = prepare + b"EXECUTE pgqueue_reset"
+            self.prepared.add(_RESET)
+        raw.pgconn.send_query(_DISCARD + restore)
         self.needs_setup = True
 
-    def _get_reset_sql(self) -> bytes:
-        if self.has_prepared_start:
-            return self._reset_sql + _DEALLOCATE_WHERE % b"name <> 'pgqueue_start'"
-        if self._may_have_prepared:  # Keep the statements of psycopg or a pooler.
-            return self._reset_sql + _DEALLOCATE_WHERE % b"from_sql"
-        return self._reset_sql + b"; DEALLOCATE ALL"
+    def finish_reset(self, raw: RawConnection, *, timeout: float) -> bool:
+        """Wait for any reset that is under way. If this returns False, the caller must close the connection."""
+        if not (results := read_reply(raw, timeout=timeout)):
+            return results is not None
+        deallocate = self._reconcile_prepared(results[-1], raw)
+        return not deallocate or execute_with_timeout(raw, deallocate, timeout=timeout)
+
+    def _reconcile_prepared(self, result: PGresult, raw: RawConnection) -> bytes:
+        """Forget the statements that a reset has not found, and return the SQL that removes those of the job."""
+        names = _parse_names(result.get_value(0, 0))
+        if names == self.prepared:
+            return b""
+        self.prepared &= names
+        commands = [SQL("DEALLOCATE {}").format(Identifier(name)) for name in names - self.prepared]
+        return SQL("; ").join(commands).as_bytes(raw)
+
+
+@lru_cache(maxsize=16)  # Nearly every reset finds the same names.
+def _parse_names(array: bytes) -> frozenset[str]:
+    return frozenset(json.loads(array))
 
 
 def can_backend_be_reset(connection: BaseDatabaseWrapper) -> bool:
@@ -242,32 +282,39 @@ def has_tenants(connection: BaseDatabaseWrapper) -> bool:
     return hasattr(connection, "set_schema_to_public")
 
 
-# Like DISCARD ALL, which cannot be combined with other statements and would discard the prepared ones.
-_DISCARD = SQL(
-    "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;"
-    " DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
+# A reset is like DISCARD ALL, which cannot be combined with other statements and would discard the prepared ones.
+# These commands come first, and the SQL from `_build_restore_sql()` follows.
+_DISCARD = (
+    b"CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;"
+    b" DISCARD SEQUENCES; "
 )
-# This takes as long as the rest of the reset.
-_DEALLOCATE_WHERE = (
+_RESET = "pgqueue_reset"
+_RESTORE = SQL(
+    "SELECT to_json(ARRAY(SELECT name FROM pg_prepared_statements {})), pg_advisory_unlock_all(), {}"
+)
+# A pooler may send a second message to another backend. This takes as long as the rest of the reset.
+_DEALLOCATE_BEHIND_POOLER = (
     b"; DO $$ DECLARE own text; BEGIN"
-    b" FOR own IN SELECT name FROM pg_prepared_statements WHERE %s LOOP"
-    b" EXECUTE format('DEALLOCATE %%I', own); END LOOP; END $$"
+    b" FOR own IN SELECT name FROM pg_prepared_statements WHERE from_sql LOOP"
+    b" EXECUTE format('DEALLOCATE %I', own); END LOOP; END $$"
 )
 
 
-def _build_reset_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> bytes:
+def _build_restore_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> bytes:
+    """Return a query that lists the prepared statements, frees advisory locks and applies the worker's settings."""
     raw: RawConnection = connection.connection
     options = connection.settings_dict["OPTIONS"]
-    parts: list[Composable] = [_DISCARD]
     settings = {**(applied or {"client_encoding": "UTF8"})}
     settings["application_name"] = raw.info.parameter_status("application_name") or ""
     if connection.timezone_name:
         settings["TimeZone"] = connection.timezone_name
-    parts += [SQL("SET {} = {}").format(Identifier(name), Literal(value)) for name, value in settings.items()]
     # Django does not set the role again when it takes a connection from its pool.
     if options.get("pool") and options.get("assume_role"):
-        parts.append(SQL("SET ROLE {}").format(Identifier(options["assume_role"])))
-    return SQL("; ").join(parts).as_bytes(raw)
+        settings["role"] = options["assume_role"]
+    calls = [SQL("set_config({}, {}, false)").format(*map(Literal, setting)) for setting in settings.items()]
+    not_psycopgs = SQL("" if raw.prepare_threshold is None else "WHERE from_sql")
+    query = _RESTORE.format(not_psycopgs, SQL(", ").join(calls)).as_bytes(raw)
+    return query + (_DEALLOCATE_BEHIND_POOLER if applied is None else b"")
 
 
 _SESSIONS: WeakKeyDictionary[RawConnection, Session] = WeakKeyDictionary()

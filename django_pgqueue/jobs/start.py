@@ -19,12 +19,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from django.db import connections
-from psycopg.sql import Literal
-
 from ..db.connections import borrow_connection
-from ..db.driver import RawConnection, execute_raw
-from ..db.session_state import get_session
+from ..db.prepared import SlotStatement
 from ..serialization import split_result
 from .lease import Lease
 from .outcomes import AttemptOutcome
@@ -45,30 +41,24 @@ class CommittedStart(NamedTuple):
 START = """
     WITH previous AS (
         UPDATE django_pgqueue_job
-        SET state = 'done', finished_at = clock_timestamp(), lease_until = NULL, result = {result}::jsonb,
-            result_layout = {layout}::text
+        SET state = 'done', finished_at = clock_timestamp(), lease_until = NULL, result = %(result)s::jsonb,
+            result_layout = %(layout)s::text
         WHERE id = (
             SELECT id FROM django_pgqueue_job
-            WHERE id = {previous_id}::bigint AND generation = {previous_generation}::bigint AND state = 'running'
-              AND last_attempted_at = 'epoch'::timestamptz + {previous_claimed}::bigint * interval '1 microsecond'
-              AND (NOT {is_strict}::boolean OR lease_until > clock_timestamp())
+            WHERE id = %(previous_id)s::bigint AND generation = %(previous_generation)s::bigint AND state = 'running'
+              AND last_attempted_at = 'epoch'::timestamptz + %(previous_claimed)s::bigint * interval '1 microsecond'
+              AND (NOT %(is_strict)s::boolean OR lease_until > clock_timestamp())
             FOR UPDATE SKIP LOCKED)
     )
     UPDATE django_pgqueue_job SET attempts = 1
-    WHERE id = {id}::bigint AND generation = {generation}::bigint AND state = 'running'
-      AND last_attempted_at = 'epoch'::timestamptz + {claimed}::bigint * interval '1 microsecond'
+    WHERE id = %(id)s::bigint AND generation = %(generation)s::bigint AND state = 'running'
+      AND last_attempted_at = 'epoch'::timestamptz + %(claimed)s::bigint * interval '1 microsecond'
       AND cancel_requested_at IS NULL
-    RETURNING EXISTS (SELECT FROM django_pgqueue_revocation)
+    RETURNING EXISTS (SELECT FROM django_pgqueue_revocation)::int
 """
 _PREVIOUS_PARAMS = ("previous_id", "previous_generation", "previous_claimed", "is_strict", "result", "layout")
 START_PARAMS = ("id", "generation", "claimed", *_PREVIOUS_PARAMS)
-# Planning the statement takes longer than running it.
-_PREPARE_START = "PREPARE pgqueue_start AS " + START.format_map(
-    {name: f"${number}" for number, name in enumerate(START_PARAMS, start=1)}
-)
-# At a stricter isolation level, a concurrent heartbeat would fail the start. A prepared statement keeps its plan,
-# which must still be fast when the table has grown.
-START_SETTINGS = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL enable_seqscan = off"
+_START = SlotStatement("pgqueue_start", START, has_own_transaction=True)
 
 
 def commit_start(lease: Lease, previous: AttemptOutcome | None, *, using: str) -> CommittedStart | None:
@@ -85,34 +75,5 @@ def commit_start(lease: Lease, previous: AttemptOutcome | None, *, using: str) -
             completion = (*previous.lease.key, previous.lease.is_strict, *split_result(previous.result))
             if previous.progress is not None:  # Progress can be saved only while the job is running.
                 save_progress([(previous.lease, previous.progress)], using=using)
-        return _execute_start((*lease.key, *completion), using)
-
-
-def _execute_start(values: tuple[int | str | None, ...], using: str) -> CommittedStart | None:
-    """Run START in its own transaction and in one round trip."""
-    connection = connections[using]
-    connection.ensure_connection()
-    if not connection.settings_dict["ENGINE"].startswith("django."):
-        connection.cursor().close()  # A backend such as that of django-tenants sets the search path here.
-    raw, session = connection.connection, get_session(connection)
-    literals = [_quote(value, raw) for value in values]
-    if session is None or not session.can_prepare:
-        statement = START.format_map(dict(zip(START_PARAMS, literals, strict=True)))
-    else:
-        statement = f"EXECUTE pgqueue_start({', '.join(literals)})"
-        if not session.has_prepared_start:
-            statement, session.has_prepared_start = f"{_PREPARE_START}; {statement}", True
-    try:
-        with connection.wrap_database_errors:
-            reply = execute_raw(raw, f"{START_SETTINGS}; {statement}".encode())
-    except BaseException:
-        if session is not None:
-            session.needs_reset = True  # The statement may or may not be prepared.
-        raise
-    return CommittedStart(has_revocations=reply.get_value(0, 0) == b"t") if reply.ntuples else None
-
-
-def _quote(value: int | str | None, raw: RawConnection) -> str:
-    if isinstance(value, str):
-        return Literal(value).as_string(raw)
-    return "NULL" if value is None else str(value)
+        row = _START.fetch_row(dict(zip(START_PARAMS, (*lease.key, *completion), strict=True)), using)
+    return CommittedStart(has_revocations=bool(int(row[0]))) if row else None
