@@ -22,6 +22,7 @@ from ..process.stuck_commits import log_stuck_query
 from ..service import STUCK_SECONDS
 from . import ipc
 from .fork_server import ForkedProcess
+from .shared_phase import RemoteJob, SharedPhase
 from .signal_relay import SignalBacklog
 from .spawn import ProcessRecycleLimits
 from .suspension import SuspensionTimer
@@ -53,9 +54,12 @@ class ChildPhase(Enum):
 class ChildProcess:
     """The parent's handle on one child. The caller holds the pool's lock, except to wait for the child's exit."""
 
-    def __init__(self, process: BaseProcess | ForkedProcess, channel: ipc.MessageChannel) -> None:
+    def __init__(
+        self, process: BaseProcess | ForkedProcess, channel: ipc.MessageChannel, shared: SharedPhase
+    ) -> None:
         self.process = process
         self.channel = channel
+        self._shared = shared
         self.phase = ChildPhase.STARTING
         self.spawned_at = self._phase_since = time.monotonic()
         self.job: ClaimedJob | None = None
@@ -85,9 +89,10 @@ class ChildProcess:
         self.has_been_ready = True
         self._change_phase(ChildPhase.IDLE)
 
-    def start_job(self, job: ClaimedJob) -> None:
+    def start_job(self, job: RemoteJob) -> None:
         """Send a job to the idle child."""
         self.job, self._sent_control = job, _get_control(job)
+        job.follow(self._shared, self.options)
         self._suspension.seconds = 0.0
         self._change_phase(ChildPhase.BUSY)
         self.channel.send_without_blocking(ipc.RunJob(job.lease, job.held_since, self._sent_control))
