@@ -19,7 +19,7 @@ SECOND, HOUR = timedelta(seconds=1), timedelta(hours=1)
 
 
 def stage_unused_rate(
-    *, blocked: int = 800, ready_for: timedelta = SECOND, rate: float = 14
+    *, blocked: int = 800, ready_for: timedelta = 10 * SECOND, rate: float = 14
 ) -> tuple[int, int]:
     """Return the IDs of the job that has the limit's only token, and of a blocked job."""
     add_worker("full", ago=-HOUR, running=4)
@@ -45,6 +45,15 @@ def test_rate_that_is_being_used_is_no_problem(case) -> None:
     _, blocked = stage_unused_rate(**case)
     assert problem_kinds() == []
     assert "allows the next job in" in get_history_summary(blocked)[0]
+
+
+@pytest.mark.parametrize(("starts", "kinds"), [(280, []), (100, ["unused_rate"])])
+def test_short_delay_is_reported_only_if_most_starts_were_lost(starts: int, kinds: list[str]) -> None:
+    new_jobs(starts, queue="q", state="done", limit_key="mail")
+    Job.objects.update(last_attempted_at=Now() - 10 * SECOND)
+    stage_unused_rate(blocked=300, ready_for=2 * SECOND)
+    Job.objects.filter(state="blocked").update(enqueued_at=Now() - 22 * SECOND, run_after=Now() - 22 * SECOND)
+    assert problem_kinds() == kinds
 
 
 def test_small_backlog_is_reported_only_after_it_has_waited() -> None:

@@ -2,7 +2,8 @@
 
 A full token bucket stops refilling, so a rate limit cannot make up for a start that is later than its burst allows.
 The worker that has started a limit's latest job therefore *expects* the next one. It stops prefetching in time, and
-keeps a slot free if another job would still occupy the slot when the token is due.
+keeps a slot free if another job would still occupy the slot when the token is due. If the other slots have stopped
+taking new jobs, the free one is kept only from the queues that occupy them, so that it starves nobody.
 
 None of this decides whether a job may start: only `policies.limits` does. The state here is a forecast, which a
 rollback may leave wrong until the limit's next check. Only the worker's main loop uses this module.
@@ -22,8 +23,10 @@ from ...policies.limits import LimitUnblocker, LimitUnblockResult, RateForecast
 from ..leases import LeaseRegistry
 from .planning import ClaimPlan, Prefetcher, plan_claim
 
-# The longest time for which a slot stays free. It also bounds the waste if the expected job is cancelled.
+# How long before a token a slot may be kept free. It also bounds the waste if the expected job is cancelled.
 MAX_KEPT_SECONDS = 1.0
+# If no other slot has taken a job for this long, the kept slot is the only one that other queues can get.
+MAX_EXCLUSIVE_SECONDS = 1.5
 # How long after its token a job is still expected, for example while another worker has locked the limit.
 OVERDUE_SECONDS = 0.1
 # One slot cannot serve more limits than this on time.
@@ -51,6 +54,7 @@ class RatePacer:
         self._prefetcher = prefetcher
         self._registry = registry
         self._expected: dict[str, ExpectedJob] = {}  # By limit key.
+        self._exclusive_until = 0.0
         limits.on_check = self._update_forecasts
 
     def leave_room(self, plan: ClaimPlan) -> ClaimPlan:
@@ -75,13 +79,20 @@ class RatePacer:
         # The job that is running in a slot counts as one.
         prefetch = int(min(worker.prefetch, worker.slots * max(jobs_per_slot - 1, 0)))
         kept_slots = 1 if is_owed_slot and jobs_per_slot < 1 else 0
-        return plan_claim(replace(worker, prefetch=prefetch, kept_slots=kept_slots))
+        paced = plan_claim(replace(worker, prefetch=prefetch, kept_slots=kept_slots))
+        if not kept_slots or paced.free_slots or now < self._exclusive_until:
+            return paced
+        busy = {job.lease.queue for job in self._registry.get_jobs() if not job.has_ended}
+        skipped = frozenset(busy.difference(job.queue for job in self._expected.values()))
+        return replace(plan_claim(replace(worker, prefetch=0)), skipped_queues=skipped)
 
     def record_claim(self, plan: ClaimPlan, leases: Sequence[Lease]) -> None:
         """Expect the next job of each rate limit among the claimed jobs."""
         queues = {
             lease.limit_key: lease.queue for lease in leases if lease.has_rate_limit and lease.limit_key
         }
+        if plan.skipped_queues is None and not all(lease.has_rate_limit for lease in leases):
+            self._exclusive_until = time.monotonic() + MAX_EXCLUSIVE_SECONDS
         if self._expected and plan.free_slots and not queues:
             # Other workers have taken the ready jobs, or other jobs come first.
             self._expected = {key: job for key, job in self._expected.items() if not job.is_ready}

@@ -22,6 +22,9 @@ LONG_JOB_SECONDS = 0.025
 LONG_JOB_FACTOR = 2
 # The weight of the latest job in a queue's average duration.
 DURATION_WEIGHT = 0.2
+# Prefetched jobs may delay a slow queue's next job by this share of its duration.
+MAX_DELAY_SHARE = 0.2
+MIN_JOB_SECONDS = 0.002  # A slot needs about this long even for an empty task.
 # The longest time for which a slow queue lets the others go first after one of its jobs.
 MAX_YIELD_SECONDS = 60.0
 # Bounds the memory if a project generates queue names.
@@ -36,9 +39,10 @@ class ClaimStep(NamedTuple):
 
 
 class QueueUsage(NamedTuple):
-    """The average duration of a queue's jobs on this worker, and the monotonic time when the latest one ended."""
+    """The average duration of a queue's jobs on this worker, and the duration and monotonic end of the latest."""
 
     seconds: float
+    latest_seconds: float
     ended_at: float
 
 
@@ -62,7 +66,7 @@ class SlotShares:
             mean = sum(seconds) / len(seconds)
             if usage := self._usage.get(queue):
                 mean = usage.seconds + (mean - usage.seconds) * DURATION_WEIGHT
-            self._usage[queue] = QueueUsage(mean, time.monotonic())
+            self._usage[queue] = QueueUsage(mean, max(seconds), time.monotonic())
 
     def record_ready_queue(self, name: str) -> None:
         """Record that a queue has received jobs."""
@@ -98,10 +102,19 @@ class SlotShares:
         share = self._slots // len(waiting)
         is_slot_owed = any(held[queue] < max(share, 1) for queue in slow if queue not in yields_until)
         if not is_slot_owed and not (free_slots and first in slow):
-            return ClaimStep([queue for queue in order if queue not in slow], limit)
+            fast = [queue for queue in order if queue not in slow]
+            room = self._count_harmless_jobs(slow, waiting) - sum(held[queue] for queue in fast)
+            return ClaimStep(fast, int(min(limit, max(free_slots, room))))
         # A prefetched job would take whichever slot is free next, so slow jobs are never prefetched, and no others
         # are while a slow queue is owed a slot. Taking half of the free slots keeps the number of steps small.
         return ClaimStep(order, min(max(share - held[first], math.ceil(free_slots / 2)), free_slots))
+
+    def _count_harmless_jobs(self, slow: set[str], waiting: Sequence[str]) -> float:
+        """Return how many jobs the other queues may hold. A slow job's slot runs these before it can be reused."""
+        seconds = {queue: self._usage[queue].seconds for queue in waiting if queue in self._usage}
+        shortest_slow = min((seconds[queue] for queue in slow if queue in seconds), default=math.inf)
+        longest_other = max([MIN_JOB_SECONDS, *(seconds[queue] for queue in seconds.keys() - slow)])
+        return self._slots * max(shortest_slow * MAX_DELAY_SHARE / longest_other, 1)
 
     def _find_slow_queues(self, waiting: Sequence[str]) -> set[str]:
         """Return the slow queues. A queue counts as slow until one of its jobs has finished."""
@@ -119,7 +132,7 @@ class SlotShares:
         """
         factor, now = waiting_count / self._slots - 1, time.monotonic()
         times = {
-            queue: usage.ended_at + min(usage.seconds * factor, MAX_YIELD_SECONDS)
+            queue: usage.ended_at + min(usage.latest_seconds * factor, MAX_YIELD_SECONDS)
             for queue in slow
             if (usage := self._usage.get(queue))
         }

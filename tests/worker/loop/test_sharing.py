@@ -60,6 +60,7 @@ def clock(monkeypatch) -> Clock:
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(rates, "MAX_KEPT_SECONDS", 2 * INTERVAL)
     monkeypatch.setattr(rates, "OVERDUE_SECONDS", INTERVAL / 10)
+    monkeypatch.setattr(rates, "MAX_EXCLUSIVE_SECONDS", 10 * INTERVAL)
     return clock
 
 
@@ -170,6 +171,29 @@ def test_queues_share_one_slot_by_time(clock: Clock) -> None:
     assert "slow" in order[first + 6 : first + 8]
 
 
+def test_one_long_job_is_charged_to_its_queue_once(clock: Clock) -> None:
+    fill("a", "b")
+    worker, order = Worker(slots=1), []
+    for _ in range(16):
+        (queue,) = worker.claim()
+        seconds = 5 if queue == "b" else SHORT if "a" in order else 20
+        order.append(queue)
+        clock.advance(seconds)
+        worker.finish(queue, seconds)
+    assert order[-8:].count("a") >= 4
+
+
+def test_prefetch_does_not_take_the_share_of_slightly_slower_jobs() -> None:
+    fill("fast", "slow")
+    worker = Worker()
+    worker.claim()
+    worker.finish("fast", 0.01, 2)
+    worker.finish("slow", 0.04, 2)
+    for _ in range(3):
+        worker.claim(prefetch=20)
+    assert worker.held == {"fast": 4, "slow": 2}
+
+
 def test_queues_with_similar_jobs_need_one_claim_statement() -> None:
     fill("a", "b")
     worker = Worker()
@@ -241,6 +265,22 @@ def test_no_slot_is_kept_if_the_burst_covers_the_wait() -> None:
     worker = start_rate_beside("slow", seconds=2 * INTERVAL, limit_burst=3, slots=6)
     worker.claim()
     assert worker.held == {"slow": 6}
+
+
+@pytest.mark.parametrize("queue", ["urgent", "rate"])
+def test_kept_slot_starves_nobody_while_the_other_slots_are_stuck(clock: Clock, queue: str) -> None:
+    worker = start_rate_beside("slow", jobs=20)
+    for _ in range(11):
+        assert worker.claim() == []
+        clock.advance(INTERVAL)
+        assert worker.claim() == ["rate"]
+        worker.finish("rate", SHORT)
+    new_jobs(2, queue=queue)
+    worker.claimer.handle_new_jobs(queue)
+    for _ in range(2):
+        assert worker.claim() == [queue]
+        worker.finish(queue, SHORT)
+    assert worker.claim() == []
 
 
 def test_only_slot_is_never_kept() -> None:
