@@ -147,10 +147,10 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
     return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]
 
 
-# The dependencies that growth has moved from the given jobs to their returned steps, each with the outermost such job.
-# The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already if not.
+# The dependencies that growth has given to the dependents of these jobs, each with the outermost such job. The jobs
+# that a first step leads to were returned with it or later if they are newer, and were waiting already if not.
 # Takes no locks. Index: pgqueue_prereq_depends_on.
-MOVED_DEPENDENCIES = f"""
+GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
         SELECT depends_on_id, job_id, job_id FROM django_pgqueue_prerequisite
         WHERE depends_on_id = ANY (%(ids)s::bigint[]) AND position = {RETURNED_BY_POSITION}
@@ -158,20 +158,35 @@ MOVED_DEPENDENCIES = f"""
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
     SELECT p.job_id, p.position, min(origin) FROM returned CROSS JOIN LATERAL (
-        SELECT job_id, position FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
-    WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION} GROUP BY 1, 2
+        SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
+    WHERE p.job_id < first_id AND (p.position > {RETURNED_BY_POSITION} OR p.allow_failure IS NULL
+        AND (SELECT state FROM django_pgqueue_job WHERE id = returned.id) IN ('failed', 'cancelled'))
+    GROUP BY 1, 2
 """
-# Locks the dependencies, by primary key.
-MOVE_DEPENDENCIES = """
-    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = moved.origin
-    FROM unnest(%s::bigint[], %s::int[], %s::bigint[]) AS moved (job_id, position, origin)
-    WHERE p.job_id = ANY (%s::bigint[]) AND (p.job_id, p.position) = (moved.job_id, moved.position)
+# Move dependencies back to their origins, and drop the added ones, whose steps have not succeeded. Locks the
+# dependencies, by primary key.
+TAKE_BACK_DEPENDENCIES = f"""
+    WITH grown (job_id, position, origin) AS (
+        SELECT * FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[])
+    ), dropped AS (
+        DELETE FROM django_pgqueue_prerequisite AS p USING grown
+        WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
+          AND p.position < {RETURNED_BY_POSITION}
+    )
+    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin FROM grown
+    WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
+      AND p.position > {RETURNED_BY_POSITION}
 """
+
+
+def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[tuple[int, int, int]]:
+    """Return the dependent, the position and the returning job of each dependency that a retry would take back."""
+    return fetch_all(GROWN_DEPENDENCIES, {"ids": list(job_ids)}, using) if job_ids else []
 
 
 def take_back_dependents(job_ids: Collection[int], *, using: str) -> None:
     """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
-    if job_ids and (rows := fetch_all(MOVED_DEPENDENCIES, {"ids": list(job_ids)}, using)):
-        dependent_ids, positions, origins = map(list, zip(*rows, strict=True))
+    if rows := fetch_grown_dependencies(job_ids, using=using):
+        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
         with connections[using].cursor() as cursor:
-            cursor.execute(MOVE_DEPENDENCIES, [dependent_ids, positions, origins, dependent_ids])
+            cursor.execute(TAKE_BACK_DEPENDENCIES, params)

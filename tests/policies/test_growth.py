@@ -22,7 +22,7 @@ from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
-from tests.support.concurrency import DatabaseThread
+from tests.support.concurrency import DatabaseThread, session
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
@@ -344,6 +344,25 @@ def test_later_step_gets_the_new_result_of_a_job_that_is_retried_with_it(depth, 
     operations.retry(list(results.ids), include_done=True)
     run_jobs(until_idle=True)
     assert Job.objects.get(pk=results.ids[1]).result == [visits, visits]
+
+
+def test_retrying_the_job_that_returned_a_failed_group_restores_its_later_step() -> None:
+    broken.add("abca")
+    results = crawl.s("abc").then(summary.s()).enqueue()
+    run_jobs(until_idle=True)
+    broken.clear()
+    operations.retry(results.ids[0], include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=results.ids[1]).result == [5, None]
+
+
+def test_later_step_is_not_retried_without_the_locked_job_that_returned_its_prerequisite() -> None:
+    results = count_visits.s(1).then(summary.s()).enqueue()
+    run_jobs(until_idle=True)
+    generations = dict(Job.objects.filter(pk__in=results.ids).values_list("pk", "generation"))
+    with session() as other, transaction.atomic():
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [results.ids[0]])
+        assert transitions.RETRY_OPERATION.apply(generations, by="", using="default") == {}
 
 
 def test_cancel_takes_no_advisory_lock_for_a_waiting_job() -> None:
