@@ -30,7 +30,8 @@ _DISABLE_SEQSCAN = (
 _RESTORE_SEQSCAN = ", set_config('enable_seqscan', ${}, true)"
 LAST_COLUMN = "/* last column */"
 # A statement can take its snapshot before it waits for the table, and would see no rows after a migration rewrites it.
-_WAIT_FOR_TABLE = "LOCK django_pgqueue_job IN ROW SHARE MODE; "
+# An update that first took a weaker lock than its own could deadlock with that migration.
+_WAIT_FOR_TABLE = "LOCK django_pgqueue_job IN {} MODE; "
 
 
 class SlotStatement:
@@ -50,7 +51,8 @@ class SlotStatement:
         numbered = numbered.replace(LAST_COLUMN, _RESTORE_SEQSCAN.format(len(self._params) + 1))
         self._prepare = f"PREPARE {name} AS {numbered}"
         self._execute = f"EXECUTE {name}({{}}{'' if has_own_transaction else _DISABLE_SEQSCAN})"
-        self._prefix = (_OWN_TRANSACTION if has_own_transaction else "") + _WAIT_FOR_TABLE
+        lock = _WAIT_FOR_TABLE.format("ROW EXCLUSIVE" if "UPDATE django_pgqueue_job" in sql else "ROW SHARE")
+        self._prefix = (_OWN_TRANSACTION if has_own_transaction else "") + lock
 
     def fetch_row(self, params: Mapping[str, int | str | None], using: str) -> Any:
         """Run the statement. Return its row, whose values the caller passes to `int()` or `float()`, or None."""
@@ -58,7 +60,7 @@ class SlotStatement:
         connection.ensure_connection()
         raw, session = connection.connection, get_session(connection)
         # Outside a worker, the test helpers must see the statement in an execute wrapper.
-        if not self._has_own_transaction and (session is None or raw.pgconn.pipeline_status):
+        if not self._has_own_transaction and (session is None or _needs_cursor(connection)):
             return next(iter(fetch_all(self._sql, params, using)), None)
         connection.validate_no_broken_transaction()
         if not connection.settings_dict["ENGINE"].startswith("django."):
@@ -87,6 +89,16 @@ class SlotStatement:
                 execute_in_transaction, self._prefix + statement, connection.connection
             )
         return [reply.get_value(0, column) for column in range(reply.nfields)] if reply.ntuples else None
+
+
+def _needs_cursor(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the project has a pipeline or an execute wrapper, or keeps values out of its statements' text."""
+    modules = [str(getattr(wrapper, "__module__", "")) for wrapper in connection.execute_wrappers]
+    return bool(
+        connection.connection.pgconn.pipeline_status
+        or connection.settings_dict["OPTIONS"].get("server_side_binding")
+        or not all(module.startswith("django_pgqueue.") for module in modules)
+    )
 
 
 def _quote(value: int | str | None, raw: RawConnection) -> str:

@@ -13,11 +13,16 @@ from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_pgqueue import JobContext, LeaseLost
+from django_pgqueue.jobs import fence
+from django_pgqueue.jobs.start import commit_start
 from django_pgqueue.models import Job
+from testproject.lab.waiting import until
 from testproject.shop.models import Order
 from tests.jobs import test_fence
 from tests.jobs.test_fence import DONE, completing_job, execute_sql, get_outcomes
+from tests.support.concurrency import DatabaseThread
 from tests.support.job_thread import run_on_job_thread
+from tests.support.jobs import claim_one, new_job
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
@@ -195,3 +200,44 @@ def test_plans_that_were_made_for_a_tiny_table_use_an_index(contexts: Contexts) 
 
     execute_sql("ANALYZE django_pgqueue_job")
     assert run_on_job_thread(job) == [0]
+
+
+def test_projects_execute_wrapper_sees_the_lock_and_the_completion(contexts: Contexts) -> None:
+    statements = []
+
+    def record(execute: Any, sql: str, *args: Any) -> Any:
+        statements.append(sql)
+        return execute(sql, *args)
+
+    def job() -> None:
+        with connection.execute_wrapper(record), contexts[0].complete():
+            pass
+
+    run_on_job_thread(job)
+    assert statements == [fence.LOCK_JOB, fence.COMPLETE_LOCKED_JOB]
+
+
+def test_server_side_binding_keeps_the_result_out_of_the_statement(
+    contexts: Contexts, other: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finish_and_look(*args: Any, **kwargs: Any) -> Any:
+        finished_at, pid = finish(*args, **kwargs), connection.connection.info.backend_pid
+        seen.extend(other.execute("SELECT query FROM pg_stat_activity WHERE pid = %s", [pid]).fetchone())
+        return finished_at
+
+    configured, finish, seen = connections.settings["default"], fence.finish_locked_job, []
+    monkeypatch.setitem(configured, "OPTIONS", {**configured["OPTIONS"], "server_side_binding": True})
+    monkeypatch.setattr(fence, "finish_locked_job", finish_and_look)
+    run_on_job_thread(completing_job(contexts[0], result="secret"))
+    assert len(seen) == 1 and "secret" not in seen[0]
+
+
+def test_start_waits_for_a_migration_without_deadlocking_it(other: psycopg.Connection[Any]) -> None:
+    new_job()
+    lease = claim_one()
+    with other.transaction(force_rollback=True):
+        other.execute("LOCK django_pgqueue_job IN SHARE MODE")  # As CREATE INDEX does.
+        start = DatabaseThread(lambda: commit_start(lease, None, using="default"))
+        until(lambda: other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount, "the start waits")
+        other.execute("LOCK django_pgqueue_job NOWAIT")
+    assert start.result() is not None
