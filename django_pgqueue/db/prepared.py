@@ -93,11 +93,12 @@ class SlotStatement:
 
 def _needs_cursor(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the project has a pipeline or an execute wrapper, or keeps values out of its statements' text."""
-    modules = [str(getattr(wrapper, "__module__", "")) for wrapper in connection.execute_wrappers]
+    # The test helpers' wrapper is on every connection, and has `is_needed()` to say when it changes anything.
+    wrappers = [each for each in connection.execute_wrappers if each is not execute_interruptibly]
     return bool(
         connection.connection.pgconn.pipeline_status
         or connection.settings_dict["OPTIONS"].get("server_side_binding")
-        or not all(module.startswith("django_pgqueue.") for module in modules)
+        or any(not hasattr(each, "is_needed") or each.is_needed() for each in wrappers)
     )
 
 

@@ -48,6 +48,9 @@ def _execute_at_mocked_time(
     return execute(sql, params, many, context)
 
 
+vars(_execute_at_mocked_time)["is_needed"] = get_mocked_time  # See `db.prepared`.
+
+
 def follow_mocked_time(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     """Make the queue's queries on `connection` use the mocked time whenever a test mocks the clock."""
     if connection.vendor == "postgresql" and _execute_at_mocked_time not in connection.execute_wrappers:

@@ -48,6 +48,7 @@ VALID_VALUES = {
     "limit": Limit("reports", concurrency=1),
     "concurrency": 2,
     "rate": Rate(1, per=MINUTE),
+    "ordered": True,
     "unique_key": "report",
     "unique_until": "start",
     "on_duplicate": "replace",
