@@ -147,8 +147,9 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
     return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]
 
 
-# The dependencies that growth has given to the dependents of these jobs, each with the outermost such job. The jobs
-# that a first step leads to were returned with it or later if they are newer, and were waiting already if not.
+# The dependencies that growth has moved from these jobs to a returned step, each with the outermost such job. The jobs
+# that a first step leads to were returned with it or later if they are newer, and were waiting already if not. Only a
+# done step counts, because its result is about to be outdated. Any other must still succeed.
 # Takes no locks. Index: pgqueue_prereq_depends_on.
 GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
@@ -159,23 +160,15 @@ GROWN_DEPENDENCIES = f"""
     )
     SELECT p.job_id, p.position, min(origin) FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
-    WHERE p.job_id < first_id AND (p.position > {RETURNED_BY_POSITION} OR p.allow_failure IS NULL
-        AND (SELECT state FROM django_pgqueue_job WHERE id = returned.id) IN ('failed', 'cancelled'))
+    WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
+      AND (SELECT state FROM django_pgqueue_job WHERE id = returned.id) = 'done'
     GROUP BY 1, 2
 """
-# Move dependencies back to their origins, and drop the added ones, whose steps have not succeeded. Locks the
-# dependencies, by primary key.
-TAKE_BACK_DEPENDENCIES = f"""
-    WITH grown (job_id, position, origin) AS (
-        SELECT * FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[])
-    ), dropped AS (
-        DELETE FROM django_pgqueue_prerequisite AS p USING grown
-        WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
-          AND p.position < {RETURNED_BY_POSITION}
-    )
-    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin FROM grown
+# Locks the dependencies, by primary key.
+TAKE_BACK_DEPENDENCIES = """
+    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
+    FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[]) AS grown (job_id, position, origin)
     WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
-      AND p.position > {RETURNED_BY_POSITION}
 """
 
 

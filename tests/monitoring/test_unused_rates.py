@@ -56,6 +56,13 @@ def test_short_delay_is_reported_only_if_most_starts_were_lost(starts: int, kind
     assert problem_kinds() == kinds
 
 
+def test_short_delay_is_not_reported_among_many_other_jobs() -> None:
+    new_jobs(1000, queue="q", state="done")
+    stage_unused_rate(blocked=300, ready_for=2 * SECOND)
+    Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    assert problem_kinds() == []
+
+
 def test_small_backlog_is_reported_only_after_it_has_waited() -> None:
     _, blocked = stage_unused_rate(blocked=1)
     assert problem_kinds() == []

@@ -346,14 +346,18 @@ def test_later_step_gets_the_new_result_of_a_job_that_is_retried_with_it(depth, 
     assert Job.objects.get(pk=results.ids[1]).result == [visits, visits]
 
 
-def test_retrying_the_job_that_returned_a_failed_group_restores_its_later_step() -> None:
+def test_later_step_still_needs_a_failed_returned_job_after_its_origin_is_retried() -> None:
     broken.add("abca")
     results = crawl.s("abc").then(summary.s()).enqueue()
     run_jobs(until_idle=True)
     broken.clear()
     operations.retry(results.ids[0], include_done=True)
     run_jobs(until_idle=True)
-    assert Job.objects.get(pk=results.ids[1]).result == [5, None]
+    assert Job.objects.get(pk=results.ids[1]).state == "cancelled"
+    assert not operations.retry(results.ids[1])
+    operations.retry(Job.objects.filter(state="failed"))
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=results.ids[1]).result == [6, None]
 
 
 def test_later_step_is_not_retried_without_the_locked_job_that_returned_its_prerequisite() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -281,6 +282,14 @@ def test_kept_slot_starves_nobody_while_the_other_slots_are_stuck(clock: Clock, 
         assert worker.claim() == [queue]
         worker.finish(queue, SHORT)
     assert worker.claim() == []
+
+
+def test_no_queue_overtakes_a_skipped_one_in_strict_order() -> None:
+    fill("high", "low")
+    claimer = Worker(queues=("high", "low"), strict_order=True).claimer
+    plan = plan_claim(ClaimSnapshot(slots=4, free_slots=1, held=3))
+    assert claimer.claim(replace(plan, skipped_queues=frozenset({"high"}))) == []
+    assert [lease.queue for lease in claimer.claim(plan)] == ["high"]
 
 
 def test_only_slot_is_never_kept() -> None:
