@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 from django.db import models
@@ -55,5 +56,8 @@ def forget_done_jobs(jobs: models.QuerySet[Any], *, using: str) -> None:
     """Keep the deletion of the done ones among `jobs` from counting as a failure where no result is needed."""
     done = jobs.model._base_manager.filter(pk__in=jobs.values("pk"), state=State.DONE, has_dependents=True)
     is_unneeded = models.Q(position__lt=RETURNED_BY_POSITION) | models.Q(position__lt=0, allow_failure=True)
-    dependencies = Prerequisite.objects.using(using).filter(is_unneeded, depends_on_id__in=done.values("pk"))
-    dependencies.exclude(position=RETURNED_BY_POSITION).delete()
+    unneeded = Prerequisite.objects.using(using).filter(is_unneeded).exclude(position=RETURNED_BY_POSITION)
+    # With a subquery, the planner could read every pruned dependency.
+    ids = iter(done.using(using).values_list("pk", flat=True))
+    while batch := list(islice(ids, 10_000)):
+        unneeded.filter(depends_on_id__in=batch).delete()
