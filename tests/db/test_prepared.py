@@ -239,5 +239,5 @@ def test_start_waits_for_a_migration_without_deadlocking_it(other: psycopg.Conne
         other.execute("LOCK django_pgqueue_job IN SHARE MODE")  # As CREATE INDEX does.
         start = DatabaseThread(lambda: commit_start(lease, None, using="default"))
         until(lambda: other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount, "the start waits")
-        other.execute("LOCK django_pgqueue_job NOWAIT")
+        other.execute("LOCK django_pgqueue_job")  # As ALTER TABLE does.
     assert start.result() is not None
