@@ -133,7 +133,8 @@ class ProcessHarness:
         file = self.folder / "notes"
         if not file.exists():
             return []
-        found = [json.loads(line) for line in file.read_text().splitlines()]
+        # A write that crosses a page becomes visible in two parts, so the last line may be incomplete.
+        found = [json.loads(line) for line in file.read_text().split("\n")[:-1]]
         return [
             entry
             for entry in found

@@ -68,7 +68,7 @@ CELERY_COMMAND = """
 
 
 def read_lines(file: Path) -> list[str]:
-    return file.read_text().splitlines() if file.exists() else []
+    return file.read_text().split("\n")[:-1] if file.exists() else []
 
 
 @pytest.fixture

@@ -165,7 +165,7 @@ def run_tasks(site: Project, names: list[str], *flags: str) -> list[Any]:
 
 
 def read_notes(site: Project, what: str | None = None) -> list[dict[str, Any]]:
-    notes = map(json.loads, (site.folder / "notes").read_text().splitlines())
+    notes = map(json.loads, (site.folder / "notes").read_text().split("\n")[:-1])
     return [note for note in notes if what in (None, note["what"])]
 
 
