@@ -17,13 +17,11 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from django.db import connections
-from django.db.models import F, OuterRef, QuerySet, Subquery
 
 from ..compat import InvalidTask
 from ..constants import SETTLE_TASK, EventKind
-from ..db.sql import fetch_all, select_ids
+from ..db.sql import fetch_all
 from ..exceptions import JobCancelled
-from ..models import Event, Job, Prerequisite
 from ..models.prerequisite import ADDED_POSITIONS, RETURNED_BY_POSITION
 from ..tasks.workflows import StepDependencies
 from .workflows import JOIN_DEPENDENTS, MAX_DEPENDENCIES, StepRequest, enqueue_workflow, insert_prerequisites
@@ -66,41 +64,48 @@ def wait_for_growth(job_ids: Collection[int], *, within: timedelta, using: str) 
         time.sleep(GROWTH_POLL_SECONDS)
 
 
+# For the next three statements, the ORM takes several times as long as PostgreSQL.
+# Takes no lock. Ordering by `id + 0` makes PostgreSQL use pgqueue_event_job instead of the primary key. The time
+# excludes the events of an earlier job with the same ID.
+IS_CANCEL_REQUESTED = f"""
+    SELECT j.id FROM django_pgqueue_job AS j
+    WHERE j.id = %(id)s AND (j.cancel_requested_at IS NOT NULL OR '{EventKind.CANCEL_REQUESTED}' = (
+        SELECT e.kind FROM django_pgqueue_event AS e
+        WHERE e.job_id = %(id)s AND e.kind IN ('{EventKind.CANCEL_REQUESTED}', '{EventKind.RETRIED}')
+          AND e.created_at >= j.enqueued_at
+        ORDER BY e.id + 0 DESC LIMIT 1))
+"""
+# The dependencies on a job, except those of the steps that it has returned itself. Index: pgqueue_prereq_depends_on.
+_DEPENDS_ON_JOB = f"depends_on_id = %(id)s AND position <> {RETURNED_BY_POSITION}"
+# Takes no lock. A deleted dependent has no task.
+SELECT_DEPENDENTS = f"""
+    SELECT job_id, allow_failure, (SELECT task FROM django_pgqueue_job WHERE id = job_id)
+    FROM django_pgqueue_prerequisite WHERE {_DEPENDS_ON_JOB}
+"""
+# Put the last returned step in the job's place for some of its dependents, and note that the job now has dependents of
+# its own: the first returned steps. Locks the moved dependencies. The caller has locked the job's row.
+HAND_OVER_DEPENDENTS = f"""
+    WITH moved AS (
+        UPDATE django_pgqueue_prerequisite SET depends_on_id = %(last_id)s
+        WHERE {_DEPENDS_ON_JOB} AND job_id = ANY (%(moved_ids)s::bigint[])
+    )
+    UPDATE django_pgqueue_job SET has_dependents = true WHERE id = %(id)s AND has_dependents IS NULL
+"""
+
+
 def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
     """Return the jobs that must wait for the steps that a job has returned.
 
     Raise JobCancelled if the job's cancellation was requested, because the new jobs would escape it.
     """
     fetch_all(LOCK_GROWTH, {"id": job_id}, using)
-    # Ordering by `id + 0` makes PostgreSQL use pgqueue_event_job instead of the primary key.
-    requests = Event.objects.filter(
-        job_id=job_id,
-        kind__in=(EventKind.CANCEL_REQUESTED, EventKind.RETRIED),
-        created_at__gte=OuterRef("enqueued_at"),  # Ignore the events of an earlier job with the same ID.
-    ).order_by((F("id") + 0).desc())
-    job = (
-        Job.objects.using(using)
-        .filter(pk=job_id)
-        .annotate(last_request=Subquery(requests.values("kind")[:1]))
-    )
-    row = job.values_list("cancel_requested_at", "last_request").first()
-    cancel_requested_at, last_request = row or (None, None)
-    if cancel_requested_at or last_request == EventKind.CANCEL_REQUESTED:
+    if fetch_all(IS_CANCEL_REQUESTED, {"id": job_id}, using):
         raise JobCancelled(job_id)
-    task = Subquery(Job.objects.filter(pk=OuterRef("job_id")).values("task"))
-    rows = _select_dependencies(job_id, using).values_list("job_id", "allow_failure", task)
     dependents: dict[int, Dependent] = {}
-    for pk, allow_failure, path in rows:
+    for pk, allow_failure, path in fetch_all(SELECT_DEPENDENTS, {"id": job_id}, using):
         if path is not None and not (allow_failure and pk in dependents):  # A step can name a job twice.
             dependents[pk] = Dependent(pk, bool(allow_failure), path)
     return list(dependents.values())
-
-
-def _select_dependencies(job_id: int, using: str) -> QuerySet[Prerequisite]:
-    """Return the dependencies on a job, except those of the steps that it has returned itself."""
-    return (
-        Prerequisite.objects.using(using).filter(depends_on_id=job_id).exclude(position=RETURNED_BY_POSITION)
-    )
 
 
 def enqueue_returned_steps(
@@ -134,11 +139,8 @@ def enqueue_returned_steps(
     ]
     first_ids = [pk for pk, (_, needs) in zip(ids, steps, strict=True) if not needs.awaited]
     insert_prerequisites(rows + [(pk, job_id, RETURNED_BY_POSITION, True) for pk in first_ids], using=using)
-    if moved_ids:
-        _select_dependencies(job_id, using).filter(job_id__in=select_ids(moved_ids)).update(
-            depends_on_id=ids[-1]
-        )
-    Job.objects.using(using).filter(pk=job_id, has_dependents=None).update(has_dependents=True)
+    with connections[using].cursor() as cursor:
+        cursor.execute(HAND_OVER_DEPENDENTS, {"id": job_id, "last_id": ids[-1], "moved_ids": moved_ids})
     return ids
 
 
