@@ -50,6 +50,7 @@ class WorkloadSizes:
     idle_seconds: float = 60.0
     feature_growth: int = 100
     feature_repeats: int = 5
+    sharing_rounds: int = 3
 
 
 QUICK = WorkloadSizes(
@@ -68,6 +69,7 @@ QUICK = WorkloadSizes(
     idle_seconds=2,
     feature_growth=2,
     feature_repeats=1,
+    sharing_rounds=1,
 )
 
 

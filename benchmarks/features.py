@@ -72,14 +72,14 @@ def measure_case(bench: BenchmarkRun, name: str, **environment: str) -> None:
 
 
 def measure_email(bench: BenchmarkRun) -> None:
-    """Also record the connections for each hundred emails."""
+    """Also record the connections that the large batch of emails has opened."""
     with run_mail_server() as server:
         measure_case(
             bench, "email", BENCHMARK_SMTP_PORT=str(server.port), SSL_CERT_FILE=str(server.certificate)
         )
-    bench.results.add(
-        "features/email/connections", 100 * server.connections / server.messages, "per 100 emails"
-    )
+    earlier = server.messages - get_sizes(bench, CASES["email"][1])["large"]
+    opened = sum(count >= earlier for count in server.connected_after)
+    bench.results.add("features/email/connections", opened, "connections")
 
 
 def measure_wait(bench: BenchmarkRun) -> None:

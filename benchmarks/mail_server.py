@@ -8,7 +8,7 @@ import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from aiosmtpd.controller import Controller
@@ -21,15 +21,15 @@ REPLY_SECONDS = 0.02
 
 @dataclass(slots=True)
 class MailServer:
-    """The server's address, and its counts."""
+    """The server's address and its count of messages. `connected_after` has that count for each new connection."""
 
     port: int
     certificate: Path
-    connections: int = 0
     messages: int = 0
+    connected_after: list[int] = field(default_factory=list)
 
     def handle_STARTTLS(self, *args: object) -> bool:
-        self.connections += 1
+        self.connected_after.append(self.messages)
         return True
 
     async def handle_DATA(self, *args: object) -> str:

@@ -196,7 +196,7 @@ def render_features(results: Results) -> str:
     ]
     return (
         f"{render_table(('Case', 'Size', *columns.values()), rows)}\n\n"
-        f"A hundred emails needed {format_figure('email/connections')} connections. "
+        f"The large batch of emails needed {format_figure('email/connections')} connections. "
         f"`wait()` was late by {format_figure('wait/small')}% for a job of {WAIT_MILLISECONDS} ms, and by "
         f"{format_figure('wait/large')}% for one a hundred times as long. Compared with Django and its admin, a "
         f"process needed {format_figure('start-up/small')} times the CPU to start with {START_UP_TASKS} tasks, and "

@@ -76,7 +76,7 @@ def measure_sharing(bench: BenchmarkRun) -> None:
     """Measure the starts of backlogs that share workers, and a limited job's pick-up while other keys wait."""
     cases = {f"sharing/{name}": partial(measure_starts, bench, name) for name in CASES}
     cases |= {f"sharing/keys/{keys}": partial(measure_pick_up, bench, keys) for keys in WAITING_KEYS}
-    bench.run_rounds(cases, 1)
+    bench.run_rounds(cases, bench.sizes.sharing_rounds)
 
 
 def measure_starts(bench: BenchmarkRun, name: str) -> None:
