@@ -149,9 +149,17 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
     return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]
 
 
+class GrownDependency(NamedTuple):
+    """A dependency that has moved from the job `origin_id` to a step that this job has returned."""
+
+    job_id: int
+    position: int
+    origin_id: int
+
+
 # The dependencies that growth has moved from these jobs to a returned step, each with the outermost such job. The jobs
 # that a first step leads to were returned with it or later if they are newer, and were waiting already if not. Only a
-# done step counts, because its result is about to be outdated. Any other must still succeed.
+# met dependency counts, because its result is about to be outdated. Any other step must still succeed.
 # Takes no locks. Index: pgqueue_prereq_depends_on.
 GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
@@ -163,7 +171,8 @@ GROWN_DEPENDENCIES = f"""
     SELECT p.job_id, p.position, min(origin) FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
-      AND (SELECT state FROM django_pgqueue_job WHERE id = returned.id) = 'done'
+      AND (SELECT state = 'done' OR (p.allow_failure AND state IN ('failed', 'cancelled'))
+           FROM django_pgqueue_job WHERE id = returned.id)
     GROUP BY 1, 2
 """
 # Locks the dependencies, by primary key.
@@ -174,14 +183,15 @@ TAKE_BACK_DEPENDENCIES = """
 """
 
 
-def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[tuple[int, int, int]]:
-    """Return the dependent, the position and the returning job of each dependency that a retry would take back."""
-    return fetch_all(GROWN_DEPENDENCIES, {"ids": list(job_ids)}, using) if job_ids else []
+def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[GrownDependency]:
+    """Return the dependencies that a retry of these jobs would take back. Call this before it changes any state."""
+    rows = fetch_all(GROWN_DEPENDENCIES, {"ids": list(job_ids)}, using) if job_ids else []
+    return [GrownDependency(*row) for row in rows]
 
 
-def take_back_dependents(job_ids: Collection[int], *, using: str) -> None:
+def take_back_dependents(grown: Collection[GrownDependency], *, using: str) -> None:
     """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
-    if rows := fetch_grown_dependencies(job_ids, using=using):
-        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
+    if grown:
+        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*grown, strict=True)), strict=True))
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

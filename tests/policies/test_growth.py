@@ -346,6 +346,33 @@ def test_later_step_gets_the_new_result_of_a_job_that_is_retried_with_it(depth, 
     assert Job.objects.get(pk=results.ids[1]).result == [visits, visits]
 
 
+@task
+def plans() -> Any:
+    return fails_if_broken.s(len(visited))
+
+
+@task
+def fails_if_broken(value: int) -> int:
+    if broken:
+        raise DoNotRetry
+    return value
+
+
+@pytest.mark.parametrize("has_failed", [False, True], ids=["whole workflow", "run_anyway"])
+def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_failed) -> None:
+    if has_failed:
+        broken.add("step")
+    results = plans.s().then(summary.s(), run_anyway=has_failed).enqueue()
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=results.ids[1]).result == [0, None if has_failed else 0]
+    broken.clear()
+    visited.append("later")
+    jobs = list(results.ids) if has_failed else get_workflow(results.workflow_id).jobs
+    operations.retry(jobs, include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=results.ids[1]).result == [1, 1]
+
+
 def test_later_step_still_needs_a_failed_returned_job_after_its_origin_is_retried() -> None:
     broken.add("abca")
     results = crawl.s("abc").then(summary.s()).enqueue()
