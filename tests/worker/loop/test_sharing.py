@@ -292,6 +292,14 @@ def test_no_queue_overtakes_a_skipped_one_in_strict_order() -> None:
     assert [lease.queue for lease in claimer.claim(plan)] == ["high"]
 
 
+def test_skipped_queue_without_ready_jobs_holds_up_no_other_in_strict_order() -> None:
+    fill("low")
+    claimer = Worker(queues=("high", "low"), strict_order=True).claimer
+    plan = plan_claim(ClaimSnapshot(slots=4, free_slots=1, held=3))
+    leases = claimer.claim(replace(plan, skipped_queues=frozenset({"high"})))
+    assert [lease.queue for lease in leases] == ["low"]
+
+
 def test_only_slot_is_never_kept() -> None:
     assert start_rate_beside("slow", slots=1).claim() == ["slow"]
 
