@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 from django.db.models.functions import Now
+from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, LimitState, Worker
@@ -61,6 +62,19 @@ def test_short_delay_is_not_reported_among_many_other_jobs() -> None:
     stage_unused_rate(blocked=300, ready_for=2 * SECOND)
     Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
     assert problem_kinds() == []
+
+
+@pytest.mark.parametrize(("delivered", "delay", "kinds"), [(2.3, 0.35, ["unused_rate"]), (14, 2, [])])
+def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, kinds) -> None:
+    for _ in range(12):
+        new_jobs(1, queue="q", state="done", limit_key="mail")
+        new_jobs(99, queue="q", state="done")
+    stage_unused_rate(blocked=1, ready_for=delay * SECOND)
+    Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    now = timezone.now()
+    for earlier, job in enumerate(Job.objects.filter(state="done", limit_key="mail").order_by("-pk")):
+        Job.objects.filter(pk=job.pk).update(last_attempted_at=now - (delay + earlier / delivered) * SECOND)
+    assert problem_kinds() == kinds
 
 
 def test_small_backlog_is_reported_only_after_it_has_waited() -> None:
