@@ -37,7 +37,18 @@ class ExpectedJob(NamedTuple):
     """The next job of a rate limit. `forecast` is None from the previous job's claim until the limit's next check."""
 
     queue: str
+    previous_claim_at: float
     forecast: RateForecast | None = None
+
+    @property
+    def token_at(self) -> float:
+        """When the job's token is due. While another worker's lock delays the first check, that may be at once."""
+        return self.previous_claim_at if self.forecast is None else self.forecast.token_at
+
+    @property
+    def start_by(self) -> float:
+        """When the job must start, so that the rate loses nothing."""
+        return self.token_at + (0.0 if self.forecast is None else self.forecast.slack_seconds)
 
     @property
     def is_ready(self) -> bool:
@@ -67,15 +78,14 @@ class RatePacer:
             return replace(plan, preferred_queues=ready_queues) if is_owed_slot else plan
 
         now = time.monotonic()
-        forecasts = [
-            forecast
-            for _, forecast in self._expected.values()
-            if forecast is not None and now - OVERDUE_SECONDS < forecast.token_at <= now + MAX_KEPT_SECONDS
+        deadlines = [
+            job.start_by
+            for job in self._expected.values()
+            if now - OVERDUE_SECONDS < job.token_at <= now + MAX_KEPT_SECONDS
         ]
-        if not forecasts:
+        if not deadlines:
             return plan
-        deadline = min(forecast.token_at + forecast.slack_seconds for forecast in forecasts)
-        jobs_per_slot = (deadline - now) / self._prefetcher.mean_seconds
+        jobs_per_slot = (min(deadlines) - now) / self._prefetcher.mean_seconds
         # The job that is running in a slot counts as one.
         prefetch = int(min(worker.prefetch, worker.slots * max(jobs_per_slot - 1, 0)))
         kept_slots = 1 if is_owed_slot and jobs_per_slot < 1 else 0
@@ -98,15 +108,15 @@ class RatePacer:
             self._expected = {key: job for key, job in self._expected.items() if not job.is_ready}
         for key, queue in queues.items():
             self._expected.pop(key, None)  # The limit with the oldest claim is forgotten first.
-            self._expected[key] = ExpectedJob(queue)
+            self._expected[key] = ExpectedJob(queue, time.monotonic())
         while len(self._expected) > MAX_EXPECTED_KEYS:
             del self._expected[next(iter(self._expected))]
 
     def _update_forecasts(self, keys: Sequence[str], result: LimitUnblockResult) -> None:
         for key in (self._expected.keys() & keys).difference(result.locked):
-            (queue, old), new = self._expected[key], result.forecasts.get(key)
-            if new is not None and self._is_still_expected(key, old, new):
-                self._expected[key] = ExpectedJob(queue, new)
+            job, new = self._expected[key], result.forecasts.get(key)
+            if new is not None and self._is_still_expected(key, job.forecast, new):
+                self._expected[key] = job._replace(forecast=new)
             else:
                 del self._expected[key]
 

@@ -329,6 +329,31 @@ def test_slot_is_kept_briefly_while_another_worker_locks_the_limit(clock: Clock)
         assert worker.claim() == ["slow"]
 
 
+def test_slot_is_kept_briefly_if_the_limit_is_locked_right_after_its_job(clock: Clock) -> None:
+    worker = start_rate_beside("slow")
+    worker.claim()
+    clock.advance(INTERVAL)
+    assert worker.claim() == ["rate"]
+    worker.finish("rate", SHORT)
+    with session() as other:
+        other.execute("SELECT FROM django_pgqueue_limitstate FOR NO KEY UPDATE")
+        assert worker.claim() == []
+        clock.offset += INTERVAL / 5
+        assert worker.claim() == ["slow"]
+
+
+def test_kept_slot_goes_to_a_job_that_another_worker_has_unblocked(clock: Clock) -> None:
+    worker = start_rate_beside("slow")
+    worker.claim()
+    worker.finish("slow", LONG)
+    worker.claimer.request_claim(settings_changed=True)  # This lookup finds no job in the rate's queue.
+    assert worker.claim() == ["slow"]
+    clock.advance(INTERVAL)
+    with transaction.atomic():
+        assert len(limits.unblock_jobs(["key"], using="default").jobs) == 1
+    assert worker.claim() == ["rate"]
+
+
 def test_slot_is_no_longer_kept_after_another_worker_starts_the_job(clock: Clock) -> None:
     worker, other = start_rate_beside("slow"), Worker(queues=("rate",))
     worker.claim()
