@@ -401,8 +401,8 @@ def _find_unused_rate_problems(
     ]
     for limit in fetch_unused_rate_limits(names, thresholds.behind_after, using=using) if names else ():
         text = ngettext(
-            "Rate limit %(key)s is unused, because no slot is free for queue %(queue)s; %(count)s job waits",
-            "Rate limit %(key)s is unused, because no slot is free for queue %(queue)s; %(count)s jobs wait",
+            "Rate limit %(key)s is underused, because no slot is free for queue %(queue)s; %(count)s job waits",
+            "Rate limit %(key)s is underused, because no slot is free for queue %(queue)s; %(count)s jobs wait",
             limit.blocked,
         )
         count = CappedCount.from_limited_count(limit.blocked)
