@@ -157,9 +157,9 @@ class GrownDependency(NamedTuple):
     origin_id: int
 
 
-# The dependencies that growth has moved from these jobs to a returned step, each with the outermost such job. The jobs
-# that a first step leads to were returned with it or later if they are newer, and were waiting already if not. Only a
-# met dependency counts, because its result is about to be outdated. Any other step must still succeed.
+# The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
+# last. The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already
+# if not. An unsuccessful step counts only if it may fail, or is one of these jobs. Any other must still succeed.
 # Takes no locks. Index: pgqueue_prereq_depends_on.
 GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
@@ -168,12 +168,13 @@ GROWN_DEPENDENCIES = f"""
         UNION
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
-    SELECT p.job_id, p.position, min(origin) FROM returned CROSS JOIN LATERAL (
+    SELECT p.job_id, p.position, origin FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
-      AND (SELECT state = 'done' OR (p.allow_failure AND state IN ('failed', 'cancelled'))
+      AND (SELECT state = 'done'
+               OR (state IN ('failed', 'cancelled') AND (p.allow_failure OR id = ANY (%(ids)s::bigint[])) IS TRUE)
            FROM django_pgqueue_job WHERE id = returned.id)
-    GROUP BY 1, 2
+    GROUP BY 1, 2, 3 ORDER BY 3 DESC
 """
 # Locks the dependencies, by primary key.
 TAKE_BACK_DEPENDENCIES = """
@@ -189,9 +190,9 @@ def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gr
     return [GrownDependency(*row) for row in rows]
 
 
-def take_back_dependents(grown: Collection[GrownDependency], *, using: str) -> None:
+def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
     """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
-    if grown:
-        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*grown, strict=True)), strict=True))
+    if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
+        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

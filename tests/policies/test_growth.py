@@ -358,19 +358,37 @@ def fails_if_broken(value: int) -> int:
     return value
 
 
-@pytest.mark.parametrize("has_failed", [False, True], ids=["whole workflow", "run_anyway"])
-def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_failed) -> None:
+@pytest.mark.parametrize(("has_failed", "run_anyway"), [(False, False), (True, False), (True, True)])
+def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_failed, run_anyway) -> None:
     if has_failed:
         broken.add("step")
-    results = plans.s().then(summary.s(), run_anyway=has_failed).enqueue()
+    results = plans.s().then(summary.s(), run_anyway=run_anyway).enqueue()
     run_jobs(until_idle=True)
-    assert Job.objects.get(pk=results.ids[1]).result == [0, None if has_failed else 0]
+    assert Job.objects.filter(state="failed").exists() == has_failed
     broken.clear()
     visited.append("later")
-    jobs = list(results.ids) if has_failed else get_workflow(results.workflow_id).jobs
+    jobs = list(results.ids) if run_anyway else get_workflow(results.workflow_id).jobs
     operations.retry(jobs, include_done=True)
     run_jobs(until_idle=True)
     assert Job.objects.get(pk=results.ids[1]).result == [1, 1]
+
+
+@task
+def returns_plans() -> Any:
+    return plans.s()
+
+
+def test_later_step_waits_for_the_inner_job_if_the_retry_of_the_outer_one_is_refused() -> None:
+    outer, later = returns_plans.s().then(summary.s()).enqueue().ids
+    run_jobs(until_idle=True)
+    inner = Job.objects.get(task=plans.module_path).pk
+    Job.objects.filter(pk=outer).update(unique_key="taken")
+    returns_plans.using(unique_key="taken", run_after=timedelta(hours=1)).enqueue()
+    visited.append("later")
+    operations.retry([outer, inner, later], include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=outer).generation == 1
+    assert Job.objects.get(pk=later).result == [1, 1]
 
 
 def test_later_step_still_needs_a_failed_returned_job_after_its_origin_is_retried() -> None:
