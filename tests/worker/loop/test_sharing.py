@@ -19,7 +19,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import operations
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.models import Job, LimitState
+from django_pgqueue.models import Job, LimitState, Queue
 from django_pgqueue.policies import limits
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
@@ -292,8 +292,13 @@ def test_no_queue_overtakes_a_skipped_one_in_strict_order() -> None:
     assert [lease.queue for lease in claimer.claim(plan)] == ["high"]
 
 
-def test_skipped_queue_without_ready_jobs_holds_up_no_other_in_strict_order() -> None:
+@pytest.mark.parametrize("is_full", [False, True], ids=["empty", "at its concurrency"])
+def test_skipped_queue_that_cannot_start_a_job_holds_up_no_other_in_strict_order(is_full: bool) -> None:
     fill("low")
+    if is_full:
+        fill("high")
+        Queue.objects.create(name="high", concurrency=1)
+        assert Worker(queues=("high",)).claim() == ["high"]
     claimer = Worker(queues=("high", "low"), strict_order=True).claimer
     plan = plan_claim(ClaimSnapshot(slots=4, free_slots=1, held=3))
     leases = claimer.claim(replace(plan, skipped_queues=frozenset({"high"})))
