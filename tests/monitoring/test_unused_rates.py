@@ -64,8 +64,11 @@ def test_short_delay_is_not_reported_among_many_other_jobs() -> None:
     assert problem_kinds() == []
 
 
-@pytest.mark.parametrize(("delivered", "delay", "kinds"), [(2.3, 0.35, ["unused_rate"]), (14, 2, [])])
-def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, kinds) -> None:
+@pytest.mark.parametrize(
+    ("delivered", "delay", "pause", "kinds"),
+    [(2.3, 0.35, 0, ["unused_rate"]), (14, 2, 0, []), (14, 0.35, 2, [])],
+)
+def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, pause, kinds) -> None:
     for _ in range(12):
         new_jobs(1, queue="q", state="done", limit_key="mail")
         new_jobs(99, queue="q", state="done")
@@ -73,7 +76,8 @@ def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay,
     Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
     now = timezone.now()
     for earlier, job in enumerate(Job.objects.filter(state="done", limit_key="mail").order_by("-pk")):
-        Job.objects.filter(pk=job.pk).update(last_attempted_at=now - (delay + earlier / delivered) * SECOND)
+        ago = delay + earlier / delivered + (pause if earlier > 2 else 0)
+        Job.objects.filter(pk=job.pk).update(last_attempted_at=now - ago * SECOND)
     assert problem_kinds() == kinds
 
 
