@@ -182,7 +182,7 @@ def render_overhead(results: Results) -> str:
 
 def render_features(results: Results) -> str:
     def format_figure(name: str) -> str:
-        return f"{results.median(f'features/{name}'):.3g}"
+        return format_number(results.median(f"features/{name}"))
 
     columns = {
         "time/small": "Time per job (ms)",
@@ -196,7 +196,7 @@ def render_features(results: Results) -> str:
     ]
     return (
         f"{render_table(('Case', 'Size', *columns.values()), rows)}\n\n"
-        f"The large batch of emails needed {format_figure('email/connections')} connections. "
+        f"The large batch of emails needed {results.median('features/email/connections'):g} connections. "
         f"`wait()` was late by {format_figure('wait/small')}% for a job of {WAIT_MILLISECONDS} ms, and by "
         f"{format_figure('wait/large')}% for one a hundred times as long. Compared with Django and its admin, a "
         f"process needed {format_figure('start-up/small')} times the CPU to start with {START_UP_TASKS} tasks, and "
