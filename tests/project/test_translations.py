@@ -44,7 +44,7 @@ PARSED_COLUMNS = {"rule", "time_zone", "next_run_zone", "declared"}
 UNTRANSLATED_TERMS = re.compile(
     r"\b(?:UTC|default|receipts|reports|manage\.py runworker|Search|True|False)\b|--queue-name|--concurrency"
     r"|manage\.py pgqueue jobs (?:cancel \d+ --force|retry --state failed --task)|--exception"
-    r"|--finished-within 1h|\d/[smhd]\b"
+    r"|manage\.py pgqueue queues resume|--finished-within 1h|\d/[smhd]\b"
 )
 
 
