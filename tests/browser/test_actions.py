@@ -16,11 +16,12 @@ from .checker import PageChecker
 
 pytestmark = pytest.mark.browser
 BASE = "/admin/django_pgqueue/"
-# Send the form as the first click does, and click while that request is in flight. Its response is discarded.
+# Send the form as the first click does, and click while that request is in flight. Its response is discarded,
+# because following its redirect could consume the messages.
 CLICK_TWICE_JS = """button => {
     const url = button.form.getAttribute("action") || location.href;
     const body = new URLSearchParams(new FormData(button.form));
-    navigator.sendBeacon(url, body);
+    fetch(url, {method: "POST", body, keepalive: true, redirect: "manual"});
     button.click();
 }"""
 

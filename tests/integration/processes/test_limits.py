@@ -163,7 +163,8 @@ def test_pause_outlasts_the_worker_that_saved_it(harness: ProcessHarness) -> Non
 @pytest.mark.slow
 def test_worker_that_lost_its_lease_does_not_pause_the_key(harness: ProcessHarness) -> None:
     first = harness.worker("--lease", "2")
-    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_once_banned_call")
+    sender = harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_once_banned_call")
+    harness.wait_state(sender, "done")  # If it were reclaimed too, it would enqueue a second call.
     harness.wait_note("hanging")
     first.freeze()
     harness.worker()
