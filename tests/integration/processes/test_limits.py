@@ -131,7 +131,8 @@ def test_ordered_keys_keep_their_order_when_a_worker_is_lost(
     harness: ProcessHarness, is_killed: bool
 ) -> None:
     first = harness.worker("--lease", "2", "--concurrency", "4")
-    harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_deliveries", 12)
+    sender = harness.enqueue("tests.integration.processes.ordered_tasks.enqueue_deliveries", 12)
+    harness.wait_state(sender, "done")
     harness.wait_note("hanging", count=2)
     if is_killed:
         first.kill()
