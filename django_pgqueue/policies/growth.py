@@ -150,17 +150,17 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
 
 
 class GrownDependency(NamedTuple):
-    """A dependency that has moved from the job `origin_id` to a step that this job has returned."""
+    """A dependency that has moved from the job `origin_id` to the job `step_id`, which it has returned."""
 
     job_id: int
     position: int
     origin_id: int
+    step_id: int
 
 
 # The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
 # last. The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already
-# if not. An unsuccessful step counts only if it may fail, or is one of these jobs. Any other must still succeed.
-# Takes no locks. Index: pgqueue_prereq_depends_on.
+# if not. Takes no locks. Index: pgqueue_prereq_depends_on.
 GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
         SELECT depends_on_id, job_id, job_id FROM django_pgqueue_prerequisite
@@ -168,19 +168,22 @@ GROWN_DEPENDENCIES = f"""
         UNION
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
-    SELECT p.job_id, p.position, origin FROM returned CROSS JOIN LATERAL (
+    SELECT p.job_id, p.position, origin, returned.id FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
-      AND (SELECT state = 'done'
-               OR (state IN ('failed', 'cancelled') AND (p.allow_failure OR id = ANY (%(ids)s::bigint[])) IS TRUE)
-           FROM django_pgqueue_job WHERE id = returned.id)
-    GROUP BY 1, 2, 3 ORDER BY 3 DESC
+    GROUP BY 1, 2, 3, 4 ORDER BY 3 DESC
 """
-# Locks the dependencies, by primary key.
+# Locks the dependencies, by primary key. If a dependent names a step twice, the stricter dependency is kept.
 TAKE_BACK_DEPENDENCIES = """
-    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
-    FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[]) AS grown (job_id, position, origin)
-    WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
+    WITH moved AS (
+        UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
+        FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[], %(steps)s::bigint[],
+                    %(added)s::int[]) AS grown (job_id, position, origin, step, added_position)
+        WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
+        RETURNING p.job_id, grown.step, grown.added_position, p.allow_failure
+    )
+    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
+    SELECT * FROM moved ORDER BY allow_failure IS TRUE ON CONFLICT DO NOTHING
 """
 
 
@@ -191,8 +194,13 @@ def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gr
 
 
 def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
-    """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
+    """Make retried jobs provide their dependents' results again, instead of the steps that they returned before.
+
+    Those steps remain prerequisites, like the members of a returned group, because a job may not return them again.
+    """
     if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
-        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
+        names = ("jobs", "positions", "origins", "steps")
+        params = dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
+        params["added"] = [_choose_position(each.job_id, each.step_id) for each in rows]
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

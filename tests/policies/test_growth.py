@@ -374,6 +374,47 @@ def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_faile
 
 
 @task
+def plans_chain() -> Any:
+    return chain(fails_if_broken.s(0), echo.s(len(visited)))
+
+
+@pytest.mark.parametrize("batch_size", [1, 1000])
+@pytest.mark.parametrize("origin", [plans, plans_chain], ids=["step", "chain"])
+def test_later_step_gets_the_new_result_if_a_failed_step_is_retried_with_its_origin(
+    monkeypatch, origin, batch_size
+) -> None:
+    monkeypatch.setattr(transitions, "BATCH_SIZE", batch_size)
+    broken.add("step")
+    first, later = origin.s().then(summary.s()).enqueue().ids
+    run_jobs(until_idle=True)
+    broken.clear()
+    visited.append("later")
+    operations.retry([first, Job.objects.get(state="failed")], include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=later).result == [1, 1]
+
+
+@pytest.mark.parametrize("is_origin_first", [True, False])
+@pytest.mark.parametrize("origin", [plans, plans_chain], ids=["step", "chain"])
+def test_later_step_gets_the_new_result_after_separate_retries(origin, is_origin_first) -> None:
+    broken.add("step")
+    first, later = origin.s().then(summary.s()).enqueue().ids
+    run_jobs(until_idle=True)
+    failed = Job.objects.get(state="failed").pk
+    broken.clear()
+    visited.append("later")
+    if is_origin_first:
+        assert operations.retry(first, include_done=True)
+        run_jobs(until_idle=True)
+        assert Job.objects.get(pk=later).state == "cancelled"
+    assert operations.retry(failed)
+    if not is_origin_first:
+        assert operations.retry(first, include_done=True)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=later).result == [1, 1]
+
+
+@task
 def returns_plans() -> Any:
     return plans.s()
 
