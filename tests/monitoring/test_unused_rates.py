@@ -68,15 +68,32 @@ def test_short_delay_is_not_reported_among_many_other_jobs() -> None:
     ("delivered", "delay", "pause", "kinds"),
     [(2.3, 0.35, 0, ["unused_rate"]), (14, 2, 0, []), (14, 0.35, 2, [])],
 )
-def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, pause, kinds) -> None:
+@pytest.mark.parametrize("burst", [1, 4, 10])
+def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, pause, kinds, burst) -> None:
     for _ in range(12):
         new_jobs(1, queue="q", state="done", limit_key="mail")
         new_jobs(99, queue="q", state="done")
-    stage_unused_rate(blocked=1, ready_for=delay * SECOND)
+    stage_unused_rate(blocked=1, ready_for=(delay + (burst - 1) / 14) * SECOND)
+    LimitState.objects.update(burst=burst)
     Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
     now = timezone.now()
     for earlier, job in enumerate(Job.objects.filter(state="done", limit_key="mail").order_by("-pk")):
         ago = delay + earlier / delivered + (pause if earlier > 2 else 0)
+        Job.objects.filter(pk=job.pk).update(last_attempted_at=now - ago * SECOND)
+    assert problem_kinds() == kinds
+
+
+@pytest.mark.parametrize(("interval", "kinds"), [(0.35, ["unused_rate"]), (0.05, [])])
+def test_starts_in_bursts_are_judged_by_the_gaps_between_the_bursts(interval, kinds) -> None:
+    for _ in range(4):
+        new_jobs(5, queue="q", state="done", limit_key="mail")
+        new_jobs(250, queue="q", state="done")
+    stage_unused_rate(blocked=1, ready_for=0.35 * SECOND, rate=100)
+    LimitState.objects.update(burst=5)
+    Job.objects.filter(state="blocked").update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+    now = timezone.now()
+    for earlier, job in enumerate(Job.objects.filter(state="done", limit_key="mail").order_by("-pk")):
+        ago = 0.35 + earlier // 5 * interval + earlier % 5 * 0.002
         Job.objects.filter(pk=job.pk).update(last_attempted_at=now - ago * SECOND)
     assert problem_kinds() == kinds
 
