@@ -157,7 +157,7 @@ def claim_within_limits(
                 stop_at_locked_queue
                 and name in limited
                 and name not in concurrency
-                and fetch_all(CAN_START_JOB, {"name": name}, using)[0][0]
+                and can_start_job(name, using=using)
             ):
                 break
     return ClaimResult(claimed, is_contended=len(concurrency) < len(limited))
@@ -171,6 +171,12 @@ CAN_START_JOB = """
        AND (SELECT count(*) FROM django_pgqueue_job AS j WHERE j.state = 'running' AND j.queue = %(name)s)
            < (SELECT q.concurrency FROM django_pgqueue_queue AS q WHERE q.name = %(name)s)
 """
+
+
+def can_start_job(name: str, *, using: str) -> bool:
+    """Return whether a queue that has a concurrency limit could start a job now."""
+    return bool(fetch_all(CAN_START_JOB, {"name": name}, using)[0][0])
+
 
 # Serialize claims from queues that have a concurrency limit: only the holder of the queue's row lock may
 # claim. Uses the primary key and skips locked rows. The locks last until the claim commits and do not block

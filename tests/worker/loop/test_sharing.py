@@ -301,7 +301,9 @@ def test_skipped_queue_that_cannot_start_a_job_holds_up_no_other_in_strict_order
         assert Worker(queues=("high",)).claim() == ["high"]
     claimer = Worker(queues=("high", "low"), strict_order=True).claimer
     plan = plan_claim(ClaimSnapshot(slots=4, free_slots=1, held=3))
-    leases = claimer.claim(replace(plan, skipped_queues=frozenset({"high"})))
+    with session() as other:  # Another worker is claiming.
+        other.execute("SELECT FROM django_pgqueue_queue FOR NO KEY UPDATE")
+        leases = claimer.claim(replace(plan, skipped_queues=frozenset({"high"})))
     assert [lease.queue for lease in leases] == ["low"]
 
 
