@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 from django.utils import timezone
 
 from django_pgqueue import InvalidPayload
@@ -294,12 +294,8 @@ def a_transaction_that_a_task_leaves_open_is_rolled_back(name: str) -> Iterator[
     result = tasks.leave_transaction_open.enqueue(name)
     after = tasks.write_record.enqueue(name, "the next job")
     yield
-    is_noticed = connection.vendor == "postgresql"  # SQLite cannot say whether a transaction has written.
-    assert (reload_result(result).status, reload_result(after).status) == (
-        FAILED if is_noticed else DONE,
-        DONE,
-    )
-    assert not is_noticed or "open transaction" in reload_result(result).errors[-1].traceback
+    assert (reload_result(result).status, reload_result(after).status) == (FAILED, DONE)
+    assert "open transaction" in reload_result(result).errors[-1].traceback
     assert sorted(get_records(name)) == ["kept", "the next job"]
 
 
