@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import smtplib
 import socket
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -17,6 +18,8 @@ from .errors import describe_reply, is_permanent_reply
 from .recipients import RecipientLog
 
 _CHUNK_BYTES = 16 * 1024
+# Portable builds of Python for Linux lack the constant, because they are compiled with old headers.
+_TCP_NOTSENT_LOWAT = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
 # How long a reused connection has for its first reply. A firewall may have dropped it silently.
 REUSE_TIMEOUT_SECONDS = 3.0
 
@@ -48,8 +51,9 @@ class SmtpObserver:
         self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
         vars(client).update(sendmail=self.sendmail, rcpt=self.rcpt, send=self.send)
         # Otherwise, the kernel buffers megabytes, and their upload counts toward the timeout for the reply.
-        with suppress(AttributeError, OSError):  # Windows lacks the option.
-            client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * _CHUNK_BYTES)  # type: ignore[union-attr]
+        if _TCP_NOTSENT_LOWAT is not None:  # Windows lacks the option.
+            with suppress(AttributeError, OSError):
+                client.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 4 * _CHUNK_BYTES)  # type: ignore[union-attr]
 
     def detach(self) -> None:
         """Restore the connection's methods, so that the connection knows nothing of this message."""
