@@ -46,7 +46,7 @@ class Dependent(NamedTuple):
 
 # A job's advisory lock lasts until the end of the transaction. The server has room for only some thousands.
 _GROWTH_KEY = "hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int"
-LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM (SELECT %(id)s::bigint AS id) AS job"
+LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM unnest(%(ids)s::bigint[]) AS job (id)"
 # Locks only the running jobs, found by primary key, and returns those that are inserting steps.
 TRY_LOCK_GROWTH = f"""
     WITH job AS MATERIALIZED (SELECT id, state FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]))
@@ -98,7 +98,7 @@ def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
 
     Raise JobCancelled if the job's cancellation was requested, because the new jobs would escape it.
     """
-    fetch_all(LOCK_GROWTH, {"id": job_id}, using)
+    fetch_all(LOCK_GROWTH, {"ids": [job_id]}, using)
     if fetch_all(IS_CANCEL_REQUESTED, {"id": job_id}, using):
         raise JobCancelled(job_id)
     dependents: dict[int, Dependent] = {}
@@ -150,12 +150,15 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
 
 
 class GrownDependency(NamedTuple):
-    """A dependency that has moved from the job `origin_id` to the job `step_id`, which it has returned."""
+    """A dependency that has moved from the job `origin_id` to a step that this job has returned.
+
+    `step_id` is that step, or None if it is done.
+    """
 
     job_id: int
     position: int
     origin_id: int
-    step_id: int
+    step_id: int | None
 
 
 # The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
@@ -168,7 +171,10 @@ GROWN_DEPENDENCIES = f"""
         UNION
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
-    SELECT p.job_id, p.position, origin, returned.id FROM returned CROSS JOIN LATERAL (
+    SELECT p.job_id, p.position, origin,
+           CASE WHEN (SELECT state FROM django_pgqueue_job WHERE id = returned.id) IS DISTINCT FROM 'done'
+                THEN returned.id END
+    FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
     GROUP BY 1, 2, 3, 4 ORDER BY 3 DESC
@@ -183,7 +189,7 @@ TAKE_BACK_DEPENDENCIES = """
         RETURNING p.job_id, grown.step, grown.added_position, p.allow_failure
     )
     INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
-    SELECT * FROM moved ORDER BY allow_failure IS TRUE ON CONFLICT DO NOTHING
+    SELECT * FROM moved WHERE step IS NOT NULL ORDER BY allow_failure IS TRUE ON CONFLICT DO NOTHING
 """
 
 
@@ -193,14 +199,25 @@ def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gr
     return [GrownDependency(*row) for row in rows]
 
 
+def lock_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[GrownDependency]:
+    """Like `fetch_grown_dependencies()`, but the steps cannot move these dependencies until the commit."""
+    locked_ids: set[int] = set()
+    while True:
+        grown = fetch_grown_dependencies(job_ids, using=using)
+        if not (step_ids := {each.step_id for each in grown if each.step_id} - locked_ids):
+            return grown
+        fetch_all(LOCK_GROWTH, {"ids": sorted(step_ids)}, using)
+        locked_ids |= step_ids
+
+
 def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
     """Make retried jobs provide their dependents' results again, instead of the steps that they returned before.
 
-    Those steps remain prerequisites, like the members of a returned group, because a job may not return them again.
+    Steps that are not done remain prerequisites, because a job may not return them again.
     """
     if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
         names = ("jobs", "positions", "origins", "steps")
         params = dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
-        params["added"] = [_choose_position(each.job_id, each.step_id) for each in rows]
+        params["added"] = [each.step_id and _choose_position(each.job_id, each.step_id) for each in rows]
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

@@ -16,13 +16,13 @@ from django.db import connection, transaction
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.compat import task_enqueued
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
-from tests.support.concurrency import DatabaseThread, session
+from tests.support.concurrency import DatabaseThread, session, wait_until_blocked
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
@@ -412,6 +412,41 @@ def test_later_step_gets_the_new_result_after_separate_retries(origin, is_origin
         assert operations.retry(first, include_done=True)
     run_jobs(until_idle=True)
     assert Job.objects.get(pk=later).result == [1, 1]
+
+
+def test_retried_later_step_does_not_need_an_earlier_returned_step_that_was_done() -> None:
+    results = plans.s().then(summary.s()).enqueue()
+    run_jobs(until_idle=True)
+    earlier = Job.objects.get(task=fails_if_broken.module_path).pk
+    operations.retry(list(results.ids), include_done=True)
+    run_jobs(until_idle=True)
+    with connection.cursor() as cursor:  # Like pruning, this leaves the dependencies on the job.
+        cursor.execute("DELETE FROM django_pgqueue_job WHERE id = %s", [earlier])
+    assert operations.retry(results.ids[1], include_done=True)
+
+
+def test_later_step_needs_what_an_earlier_step_returns_during_the_retry_of_its_origin() -> None:
+    is_growing, may_commit = threading.Event(), threading.Event()
+
+    def stall(**kwargs: Any) -> None:
+        is_growing.set()
+        may_commit.wait(60)
+
+    first, later = returns_plans.s().then(summary.s()).enqueue().ids
+    run_jobs()
+    task_enqueued.connect(stall)
+    try:
+        worker = DatabaseThread(run_jobs)
+        assert is_growing.wait(20)
+        retry = DatabaseThread(lambda: operations.retry(first, include_done=True))
+        wait_until_blocked(retry.pid)
+    finally:
+        may_commit.set()
+        task_enqueued.disconnect(stall)
+    worker.result()
+    assert retry.result()
+    added = Job.objects.filter(task=fails_if_broken.module_path).earliest("pk").pk
+    assert Prerequisite.objects.filter(job_id=later, depends_on_id=added).exists()
 
 
 @task
