@@ -27,7 +27,7 @@ def get_rows(client: Client, url: str) -> list[Any]:
 
 
 def find_link(response: Any, text: str) -> str:
-    (url,) = re.findall(rf'<a href="([^"]*)"[^>]*>{text}</a>', response.text)
+    (url,) = re.findall(rf'<a [^>]*href="([^"]*)"[^>]*>{text}</a>', response.text)
     return html.unescape(url)
 
 
