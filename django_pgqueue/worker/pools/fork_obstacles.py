@@ -77,7 +77,7 @@ def find_descriptor_that_mixes_up_jobs() -> str | None:
 
     findings, deadline = find(), time.monotonic() + BRIEF_USE_SECONDS
     while findings and time.monotonic() < deadline:  # A thread may be reading a file or answering a request.
-        time.sleep(POLL_SECONDS)  # A reopened file has the same descriptor, so the gap must be seen.
+        time.sleep(POLL_SECONDS)  # A reopened file looks unchanged, so catch a moment when it is closed.
         findings &= find()
     return min(findings)[1] if findings else None
 
