@@ -12,7 +12,7 @@ cancellation find the new jobs.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -150,15 +150,13 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
 
 
 class GrownDependency(NamedTuple):
-    """A dependency that has moved from the job `origin_id` to a step that this job has returned.
-
-    `step_id` is that step, or None if it is done.
-    """
+    """A dependency that has moved from the job `origin_id` to the job `step_id`, which it has returned."""
 
     job_id: int
     position: int
     origin_id: int
-    step_id: int | None
+    step_id: int
+    is_step_done: bool
 
 
 # The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
@@ -171,14 +169,17 @@ GROWN_DEPENDENCIES = f"""
         UNION
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
-    SELECT p.job_id, p.position, origin,
-           CASE WHEN (SELECT state FROM django_pgqueue_job WHERE id = returned.id) IS DISTINCT FROM 'done'
-                THEN returned.id END
+    SELECT p.job_id, p.position, origin, returned.id,
+           (SELECT state = 'done' FROM django_pgqueue_job WHERE id = returned.id) IS TRUE
     FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
     GROUP BY 1, 2, 3, 4 ORDER BY 3 DESC
 """
+# A step grows only while it holds this lock. Index: the primary key.
+LOCK_STEPS = (
+    "SELECT id FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]) ORDER BY id FOR NO KEY UPDATE"
+)
 # Locks the dependencies, by primary key. If a dependent names a step twice, the stricter dependency is kept.
 TAKE_BACK_DEPENDENCIES = """
     WITH moved AS (
@@ -204,20 +205,29 @@ def lock_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gro
     locked_ids: set[int] = set()
     while True:
         grown = fetch_grown_dependencies(job_ids, using=using)
-        if not (step_ids := {each.step_id for each in grown if each.step_id} - locked_ids):
+        if not (step_ids := {each.step_id for each in grown if not each.is_step_done} - locked_ids):
             return grown
-        fetch_all(LOCK_GROWTH, {"ids": sorted(step_ids)}, using)
+        fetch_all(LOCK_STEPS, {"ids": list(step_ids)}, using)
         locked_ids |= step_ids
 
 
-def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
+def take_back_dependents(
+    grown: Sequence[GrownDependency], selected_ids: Container[int], *, using: str
+) -> None:
     """Make retried jobs provide their dependents' results again, instead of the steps that they returned before.
 
-    Steps that are not done remain prerequisites, because a job may not return them again.
+    A step remains a prerequisite if it is not done or is selected for the retry, because a job may not return it again.
     """
     if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
-        names = ("jobs", "positions", "origins", "steps")
-        params = dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
-        params["added"] = [each.step_id and _choose_position(each.job_id, each.step_id) for each in rows]
+        params = {
+            "jobs": [each.job_id for each in rows],
+            "positions": [each.position for each in rows],
+            "origins": [each.origin_id for each in rows],
+            "steps": [
+                each.step_id if not each.is_step_done or each.step_id in selected_ids else None
+                for each in rows
+            ],
+            "added": [_choose_position(each.job_id, each.step_id) for each in rows],
+        }
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

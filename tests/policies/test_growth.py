@@ -425,6 +425,50 @@ def test_retried_later_step_does_not_need_an_earlier_returned_step_that_was_done
     assert operations.retry(results.ids[1], include_done=True)
 
 
+@pytest.mark.parametrize("batch_size", [1, 1000])
+def test_later_step_waits_for_a_returned_step_that_is_repeated_with_it(monkeypatch, batch_size) -> None:
+    monkeypatch.setattr(transitions, "BATCH_SIZE", batch_size)
+    results = plans.s().then(summary.s()).enqueue()
+    run_jobs(until_idle=True)
+    earlier = Job.objects.get(task=fails_if_broken.module_path).pk
+    operations.retry(get_workflow(results.workflow_id).jobs, include_done=True)
+    Job.objects.filter(pk=earlier).update(task=always_fails.module_path)
+    run_jobs(until_idle=True)
+    assert Job.objects.get(pk=earlier).state == "failed"
+    assert Job.objects.get(pk=results.ids[1]).state == "cancelled"
+
+
+@task
+def always_fails(value: int) -> None:
+    raise DoNotRetry
+
+
+def test_step_that_is_growing_does_not_delay_the_retry_of_other_origins() -> None:
+    origins = [plans.s().then(summary.s()).enqueue().ids[0] for _ in range(4)]
+    run_jobs()
+    step = Job.objects.filter(task=fails_if_broken.module_path).earliest("pk").pk
+    jobs = [transitions.SelectedJob(pk, 1, True) for pk in origins]
+    with session() as worker:
+        worker.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR NO KEY UPDATE", [step])
+        worker.execute(growth.LOCK_GROWTH, {"ids": [step]})
+        list(
+            transitions.apply_operation_in_batches(
+                transitions.RETRY_OPERATION, jobs, by="", using="default", within=timedelta(0)
+            )
+        )
+    assert [Job.objects.get(pk=pk).state for pk in origins] == ["done", "ready", "ready", "ready"]
+
+
+def test_retry_takes_no_room_in_the_lock_table_for_returned_steps() -> None:
+    broken.add("step")
+    first, _ = plans.s().then(summary.s()).enqueue().ids
+    run_jobs(until_idle=True)
+    with transaction.atomic(), connection.cursor() as cursor:
+        assert operations.retry(first, include_done=True)
+        cursor.execute("SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+        assert cursor.fetchall() == []
+
+
 def test_later_step_needs_what_an_earlier_step_returns_during_the_retry_of_its_origin() -> None:
     is_growing, may_commit = threading.Event(), threading.Event()
 
