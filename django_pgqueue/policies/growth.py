@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Container, Sequence
 from datetime import timedelta
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import connections
 
@@ -176,10 +176,6 @@ GROWN_DEPENDENCIES = f"""
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
     GROUP BY 1, 2, 3, 4 ORDER BY 3 DESC
 """
-# A step grows only while it holds this lock. Index: the primary key.
-LOCK_STEPS = (
-    "SELECT id FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]) ORDER BY id FOR NO KEY UPDATE"
-)
 # Locks the dependencies, by primary key. If a dependent names a step twice, the stricter dependency is kept.
 TAKE_BACK_DEPENDENCIES = """
     WITH moved AS (
@@ -200,14 +196,16 @@ def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gr
     return [GrownDependency(*row) for row in rows]
 
 
-def lock_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[GrownDependency]:
-    """Like `fetch_grown_dependencies()`, but the steps cannot move these dependencies until the commit."""
+def lock_grown_dependencies(
+    job_ids: Collection[int], *, within: timedelta, using: str
+) -> list[GrownDependency]:
+    """Like `fetch_grown_dependencies()`, but first call `wait_for_growth()` for the steps, which may move them."""
     locked_ids: set[int] = set()
     while True:
         grown = fetch_grown_dependencies(job_ids, using=using)
         if not (step_ids := {each.step_id for each in grown if not each.is_step_done} - locked_ids):
             return grown
-        fetch_all(LOCK_STEPS, {"ids": list(step_ids)}, using)
+        wait_for_growth(step_ids, within=within, using=using)
         locked_ids |= step_ids
 
 
@@ -219,7 +217,7 @@ def take_back_dependents(
     A step remains a prerequisite if it is not done or is selected for the retry, because a job may not return it again.
     """
     if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
-        params = {
+        params: dict[str, Any] = {
             "jobs": [each.job_id for each in rows],
             "positions": [each.position for each in rows],
             "origins": [each.origin_id for each in rows],

@@ -22,7 +22,7 @@ from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
-from tests.support.concurrency import DatabaseThread, session, wait_until_blocked
+from tests.support.concurrency import DatabaseThread, session
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
@@ -443,20 +443,25 @@ def always_fails(value: int) -> None:
     raise DoNotRetry
 
 
-def test_step_that_is_growing_does_not_delay_the_retry_of_other_origins() -> None:
-    origins = [plans.s().then(summary.s()).enqueue().ids[0] for _ in range(4)]
+def test_retry_of_an_origin_neither_needs_nor_takes_the_row_lock_of_its_running_step() -> None:
+    first, _ = plans.s().then(summary.s()).enqueue().ids
     run_jobs()
-    step = Job.objects.filter(task=fails_if_broken.module_path).earliest("pk").pk
-    jobs = [transitions.SelectedJob(pk, 1, True) for pk in origins]
+    step = Job.objects.get(task=fails_if_broken.module_path).pk
+    claim_one()
     with session() as worker:
         worker.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR NO KEY UPDATE", [step])
-        worker.execute(growth.LOCK_GROWTH, {"ids": [step]})
-        list(
-            transitions.apply_operation_in_batches(
-                transitions.RETRY_OPERATION, jobs, by="", using="default", within=timedelta(0)
-            )
-        )
-    assert [Job.objects.get(pk=pk).state for pk in origins] == ["done", "ready", "ready", "ready"]
+        assert operations.retry(first, include_done=True)
+
+
+@pytest.mark.usefixtures("_short_lock_waits")
+def test_step_that_stalls_while_it_grows_does_not_keep_origins_from_being_retried() -> None:
+    origins = [plans.s().then(summary.s()).enqueue().ids[0] for _ in range(4)]
+    run_jobs()
+    claim_one()
+    with session() as worker:
+        worker.execute(growth.LOCK_GROWTH, {"ids": [Job.objects.get(state="running").pk]})
+        operations.retry(origins, include_done=True)
+    assert [Job.objects.get(pk=pk).state for pk in origins] == ["ready"] * 4
 
 
 def test_retry_takes_no_room_in_the_lock_table_for_returned_steps() -> None:
@@ -476,19 +481,25 @@ def test_later_step_needs_what_an_earlier_step_returns_during_the_retry_of_its_o
         is_growing.set()
         may_commit.wait(60)
 
+    def resume(execute: Any, sql: str, *args: Any) -> Any:
+        result = execute(sql, *args)
+        if sql == growth.TRY_LOCK_GROWTH:
+            may_commit.set()
+            worker.result()
+        return result
+
     first, later = returns_plans.s().then(summary.s()).enqueue().ids
     run_jobs()
     task_enqueued.connect(stall)
     try:
         worker = DatabaseThread(run_jobs)
         assert is_growing.wait(20)
-        retry = DatabaseThread(lambda: operations.retry(first, include_done=True))
-        wait_until_blocked(retry.pid)
+        with connection.execute_wrapper(resume):
+            assert operations.retry(first, include_done=True)
     finally:
         may_commit.set()
         task_enqueued.disconnect(stall)
     worker.result()
-    assert retry.result()
     added = Job.objects.filter(task=fails_if_broken.module_path).earliest("pk").pk
     assert Prerequisite.objects.filter(job_id=later, depends_on_id=added).exists()
 
