@@ -12,9 +12,9 @@ cancellation find the new jobs.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import connections
 
@@ -46,7 +46,7 @@ class Dependent(NamedTuple):
 
 # A job's advisory lock lasts until the end of the transaction. The server has room for only some thousands.
 _GROWTH_KEY = "hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int"
-LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM unnest(%(ids)s::bigint[]) AS job (id)"
+LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM (SELECT %(id)s::bigint AS id) AS job"
 # Locks only the running jobs, found by primary key, and returns those that are inserting steps.
 TRY_LOCK_GROWTH = f"""
     WITH job AS MATERIALIZED (SELECT id, state FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]))
@@ -98,7 +98,7 @@ def prepare_growth(job_id: int, *, using: str) -> list[Dependent]:
 
     Raise JobCancelled if the job's cancellation was requested, because the new jobs would escape it.
     """
-    fetch_all(LOCK_GROWTH, {"ids": [job_id]}, using)
+    fetch_all(LOCK_GROWTH, {"id": job_id}, using)
     if fetch_all(IS_CANCEL_REQUESTED, {"id": job_id}, using):
         raise JobCancelled(job_id)
     dependents: dict[int, Dependent] = {}
@@ -150,18 +150,17 @@ def _choose_position(dependent_id: int, step_id: int) -> int:
 
 
 class GrownDependency(NamedTuple):
-    """A dependency that has moved from the job `origin_id` to the job `step_id`, which it has returned."""
+    """A dependency that has moved from the job `origin_id` to a step that this job has returned."""
 
     job_id: int
     position: int
     origin_id: int
-    step_id: int
-    is_step_done: bool
 
 
 # The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
 # last. The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already
-# if not. Takes no locks. Index: pgqueue_prereq_depends_on.
+# if not. An unsuccessful step counts only if it may fail, or is one of these jobs. Any other must still succeed.
+# Takes no locks. Index: pgqueue_prereq_depends_on.
 GROWN_DEPENDENCIES = f"""
     WITH RECURSIVE returned (origin, first_id, id) AS (
         SELECT depends_on_id, job_id, job_id FROM django_pgqueue_prerequisite
@@ -169,24 +168,19 @@ GROWN_DEPENDENCIES = f"""
         UNION
         SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
     )
-    SELECT p.job_id, p.position, origin, returned.id,
-           (SELECT state = 'done' FROM django_pgqueue_job WHERE id = returned.id) IS TRUE
-    FROM returned CROSS JOIN LATERAL (
+    SELECT p.job_id, p.position, origin FROM returned CROSS JOIN LATERAL (
         SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
     WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
-    GROUP BY 1, 2, 3, 4 ORDER BY 3 DESC
+      AND (SELECT state = 'done'
+               OR (state IN ('failed', 'cancelled') AND (p.allow_failure OR id = ANY (%(ids)s::bigint[])) IS TRUE)
+           FROM django_pgqueue_job WHERE id = returned.id)
+    GROUP BY 1, 2, 3 ORDER BY 3 DESC
 """
-# Locks the dependencies, by primary key. If a dependent names a step twice, the stricter dependency is kept.
+# Locks the dependencies, by primary key.
 TAKE_BACK_DEPENDENCIES = """
-    WITH moved AS (
-        UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
-        FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[], %(steps)s::bigint[],
-                    %(added)s::int[]) AS grown (job_id, position, origin, step, added_position)
-        WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
-        RETURNING p.job_id, grown.step, grown.added_position, p.allow_failure
-    )
-    INSERT INTO django_pgqueue_prerequisite (job_id, depends_on_id, position, allow_failure)
-    SELECT * FROM moved WHERE step IS NOT NULL ORDER BY allow_failure IS TRUE ON CONFLICT DO NOTHING
+    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
+    FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[]) AS grown (job_id, position, origin)
+    WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
 """
 
 
@@ -196,36 +190,9 @@ def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[Gr
     return [GrownDependency(*row) for row in rows]
 
 
-def lock_grown_dependencies(
-    job_ids: Collection[int], *, within: timedelta, using: str
-) -> list[GrownDependency]:
-    """Like `fetch_grown_dependencies()`, but first call `wait_for_growth()` for the steps, which may move them."""
-    locked_ids: set[int] = set()
-    while True:
-        grown = fetch_grown_dependencies(job_ids, using=using)
-        if not (step_ids := {each.step_id for each in grown if not each.is_step_done} - locked_ids):
-            return grown
-        wait_for_growth(step_ids, within=within, using=using)
-        locked_ids |= step_ids
-
-
-def take_back_dependents(
-    grown: Sequence[GrownDependency], selected_ids: Container[int], *, using: str
-) -> None:
-    """Make retried jobs provide their dependents' results again, instead of the steps that they returned before.
-
-    A step remains a prerequisite if it is not done or is selected for the retry, because a job may not return it again.
-    """
+def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
+    """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
     if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
-        params: dict[str, Any] = {
-            "jobs": [each.job_id for each in rows],
-            "positions": [each.position for each in rows],
-            "origins": [each.origin_id for each in rows],
-            "steps": [
-                each.step_id if not each.is_step_done or each.step_id in selected_ids else None
-                for each in rows
-            ],
-            "added": [_choose_position(each.job_id, each.step_id) for each in rows],
-        }
+        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
         with connections[using].cursor() as cursor:
             cursor.execute(TAKE_BACK_DEPENDENCIES, params)

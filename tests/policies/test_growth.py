@@ -16,7 +16,7 @@ from django.db import connection, transaction
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.compat import task_enqueued
-from django_pgqueue.models import Job, Prerequisite
+from django_pgqueue.models import Job
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
@@ -371,137 +371,6 @@ def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_faile
     operations.retry(jobs, include_done=True)
     run_jobs(until_idle=True)
     assert Job.objects.get(pk=results.ids[1]).result == [1, 1]
-
-
-@task
-def plans_chain() -> Any:
-    return chain(fails_if_broken.s(0), echo.s(len(visited)))
-
-
-@pytest.mark.parametrize("batch_size", [1, 1000])
-@pytest.mark.parametrize("origin", [plans, plans_chain], ids=["step", "chain"])
-def test_later_step_gets_the_new_result_if_a_failed_step_is_retried_with_its_origin(
-    monkeypatch, origin, batch_size
-) -> None:
-    monkeypatch.setattr(transitions, "BATCH_SIZE", batch_size)
-    broken.add("step")
-    first, later = origin.s().then(summary.s()).enqueue().ids
-    run_jobs(until_idle=True)
-    broken.clear()
-    visited.append("later")
-    operations.retry([first, Job.objects.get(state="failed")], include_done=True)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=later).result == [1, 1]
-
-
-@pytest.mark.parametrize("is_origin_first", [True, False])
-@pytest.mark.parametrize("origin", [plans, plans_chain], ids=["step", "chain"])
-def test_later_step_gets_the_new_result_after_separate_retries(origin, is_origin_first) -> None:
-    broken.add("step")
-    first, later = origin.s().then(summary.s()).enqueue().ids
-    run_jobs(until_idle=True)
-    failed = Job.objects.get(state="failed").pk
-    broken.clear()
-    visited.append("later")
-    if is_origin_first:
-        assert operations.retry(first, include_done=True)
-        run_jobs(until_idle=True)
-        assert Job.objects.get(pk=later).state == "cancelled"
-    assert operations.retry(failed)
-    if not is_origin_first:
-        assert operations.retry(first, include_done=True)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=later).result == [1, 1]
-
-
-def test_retried_later_step_does_not_need_an_earlier_returned_step_that_was_done() -> None:
-    results = plans.s().then(summary.s()).enqueue()
-    run_jobs(until_idle=True)
-    earlier = Job.objects.get(task=fails_if_broken.module_path).pk
-    operations.retry(list(results.ids), include_done=True)
-    run_jobs(until_idle=True)
-    with connection.cursor() as cursor:  # Like pruning, this leaves the dependencies on the job.
-        cursor.execute("DELETE FROM django_pgqueue_job WHERE id = %s", [earlier])
-    assert operations.retry(results.ids[1], include_done=True)
-
-
-@pytest.mark.parametrize("batch_size", [1, 1000])
-def test_later_step_waits_for_a_returned_step_that_is_repeated_with_it(monkeypatch, batch_size) -> None:
-    monkeypatch.setattr(transitions, "BATCH_SIZE", batch_size)
-    results = plans.s().then(summary.s()).enqueue()
-    run_jobs(until_idle=True)
-    earlier = Job.objects.get(task=fails_if_broken.module_path).pk
-    operations.retry(get_workflow(results.workflow_id).jobs, include_done=True)
-    Job.objects.filter(pk=earlier).update(task=always_fails.module_path)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=earlier).state == "failed"
-    assert Job.objects.get(pk=results.ids[1]).state == "cancelled"
-
-
-@task
-def always_fails(value: int) -> None:
-    raise DoNotRetry
-
-
-def test_retry_of_an_origin_neither_needs_nor_takes_the_row_lock_of_its_running_step() -> None:
-    first, _ = plans.s().then(summary.s()).enqueue().ids
-    run_jobs()
-    step = Job.objects.get(task=fails_if_broken.module_path).pk
-    claim_one()
-    with session() as worker:
-        worker.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR NO KEY UPDATE", [step])
-        assert operations.retry(first, include_done=True)
-
-
-@pytest.mark.usefixtures("_short_lock_waits")
-def test_step_that_stalls_while_it_grows_does_not_keep_origins_from_being_retried() -> None:
-    origins = [plans.s().then(summary.s()).enqueue().ids[0] for _ in range(4)]
-    run_jobs()
-    claim_one()
-    with session() as worker:
-        worker.execute(growth.LOCK_GROWTH, {"ids": [Job.objects.get(state="running").pk]})
-        operations.retry(origins, include_done=True)
-    assert [Job.objects.get(pk=pk).state for pk in origins] == ["ready"] * 4
-
-
-def test_retry_takes_no_room_in_the_lock_table_for_returned_steps() -> None:
-    broken.add("step")
-    first, _ = plans.s().then(summary.s()).enqueue().ids
-    run_jobs(until_idle=True)
-    with transaction.atomic(), connection.cursor() as cursor:
-        assert operations.retry(first, include_done=True)
-        cursor.execute("SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
-        assert cursor.fetchall() == []
-
-
-def test_later_step_needs_what_an_earlier_step_returns_during_the_retry_of_its_origin() -> None:
-    is_growing, may_commit = threading.Event(), threading.Event()
-
-    def stall(**kwargs: Any) -> None:
-        is_growing.set()
-        may_commit.wait(60)
-
-    def resume(execute: Any, sql: str, *args: Any) -> Any:
-        result = execute(sql, *args)
-        if sql == growth.TRY_LOCK_GROWTH:
-            may_commit.set()
-            worker.result()
-        return result
-
-    first, later = returns_plans.s().then(summary.s()).enqueue().ids
-    run_jobs()
-    task_enqueued.connect(stall)
-    try:
-        worker = DatabaseThread(run_jobs)
-        assert is_growing.wait(20)
-        with connection.execute_wrapper(resume):
-            assert operations.retry(first, include_done=True)
-    finally:
-        may_commit.set()
-        task_enqueued.disconnect(stall)
-    worker.result()
-    added = Job.objects.filter(task=fails_if_broken.module_path).earliest("pk").pk
-    assert Prerequisite.objects.filter(job_id=later, depends_on_id=added).exists()
 
 
 @task
