@@ -52,7 +52,6 @@ install_debian_packages() {
     local packages=()
     export DEBIAN_FRONTEND=noninteractive
     [ -x "$PG_BIN/initdb" ] || packages+=(postgresql-15)
-    python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
     command -v systemd-analyze > /dev/null || packages+=(systemd) # Verifies the documented unit file.
     command -v chromium > /dev/null || packages+=(chromium fonts-dejavu-core)
     [ ${#packages[@]} -gt 0 ] || return 0
@@ -63,12 +62,6 @@ install_debian_packages() {
     dpkg --configure -a # An interrupted installation would block apt.
     apt-get update -q
     apt-get install -q -y --no-install-recommends -o DPkg::Lock::Timeout=300 "${packages[@]}"
-}
-
-# Install a Python version for tox. The system's python3 remains the first on the PATH.
-install_python() {
-    [ -d "$TEMP_DIR/python-$1" ] || install_from_conda_forge python "$1" || return
-    PATH="$PATH:$TEMP_DIR/python-$1/bin"
 }
 
 start_postgresql_15() {

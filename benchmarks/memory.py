@@ -21,7 +21,7 @@ WORKERS = {
     "preload": ("`runworker --preload`", "celery-pgqueue", "--preload"),
     "no-preload": ("`runworker --no-preload`", "celery-pgqueue", "--no-preload"),
 }
-REQUIREMENTS = ("wagtail", "pandas", "boto3", "celery[redis]", "django-tasks")
+REQUIREMENTS = ("wagtail", "pandas", "boto3", "celery[redis]")
 COUNT_WAITING_JOBS = """
     SELECT count(*) FROM pg_locks JOIN pg_database AS d ON d.oid = database
     WHERE d.datname = current_database() AND locktype = 'advisory' AND NOT granted

@@ -90,7 +90,7 @@ class Project:
         self.stores_results = stores_results
         self.extra_environment: dict[str, str] = {}
         if stores_results and library == "celery-pgqueue":  # The current environment has no client for Redis.
-            requirements = ("celery[redis]", "django-tasks")
+            requirements = ("celery[redis]",)
             self.python = install_environment(library, requirements, pinned=("celery", "kombu", "cronsim"))
         else:
             self.python = install_library(library)

@@ -2,7 +2,6 @@
 
 import os
 
-import django
 from psycopg.conninfo import conninfo_to_dict
 
 from .libraries import LIBRARIES
@@ -28,14 +27,10 @@ if _library.backend:
     TASKS = {"default": {"BACKEND": _library.backend, "QUEUES": []}}
 
 if _smtp_port := int(os.environ.get("BENCHMARK_SMTP_PORT", "0")):
-    _queued = "django_pgqueue.mail.EmailBackend"
-    if django.VERSION >= (6, 1):
-        MAILERS = {
-            "default": {"BACKEND": _queued, "OPTIONS": {"using": "smtp"}},
-            "smtp": {"OPTIONS": {"host": "127.0.0.1", "port": _smtp_port, "use_tls": True}},
-        }
-    else:
-        EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = _queued, "127.0.0.1", _smtp_port, True
+    MAILERS = {
+        "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "smtp"}},
+        "smtp": {"OPTIONS": {"host": "127.0.0.1", "port": _smtp_port, "use_tls": True}},
+    }
 
 CELERY_APP = "benchmarks.adapters.celery"
 PROCRASTINATE_AUTODISCOVER_MODULE_NAME = "adapters.procrastinate"

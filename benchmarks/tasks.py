@@ -1,11 +1,8 @@
 """The tasks for the libraries that implement `django.tasks`."""
 
-from . import jobs
+from django.tasks import task
 
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from . import jobs
 
 
 @task

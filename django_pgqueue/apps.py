@@ -22,12 +22,9 @@ class DjangoPgQueueConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, and synchronize schedules after each `migrate`."""
-        from . import checks
+        from . import checks  # noqa: F401
 
-        # Without the Tasks framework the receiver would raise, hiding the system check that explains what to
-        # install.
-        if checks.get_tasks_framework_error() is None:
-            post_migrate.connect(sync_schedules_after_migrate, sender=self)
+        post_migrate.connect(sync_schedules_after_migrate, sender=self)
 
 
 def sync_schedules_after_migrate(

@@ -90,7 +90,7 @@ def parse_time_zone(name: str) -> ZoneInfo:
     """Return the time zone with this name, in any letter case."""
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, TypeError, OSError):  # A directory name such as "Europe" raises OSError.
+    except KeyError, ValueError, TypeError, OSError:  # A directory name such as "Europe" raises OSError.
         typed, names = str(name).strip().casefold()[:100], _get_time_zone_names()
     if typed in names:
         return ZoneInfo(names[typed])

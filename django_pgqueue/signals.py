@@ -16,8 +16,8 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction
 from django.dispatch import Signal
+from django.tasks.signals import task_enqueued
 
-from .compat import TASKS_PACKAGE, task_enqueued
 from .conf import is_debug
 from .current_job import reraise_interruption
 from .log import (
@@ -29,10 +29,10 @@ from .log import (
     reporting_on_task,
 )
 
-_LOGGER = logging.getLogger(TASKS_PACKAGE)
+_LOGGER = logging.getLogger("django.tasks")
 _LOGGER.addFilter(escape_reported_traceback)
 logging.getLogger("django.dispatch").addFilter(escape_reported_traceback)
-_BUILTIN_RECEIVERS_MODULE = f"{TASKS_PACKAGE}.signals"
+_BUILTIN_RECEIVERS_MODULE = "django.tasks.signals"
 
 #: Sent when a write that failed the fencing check is recorded. Arguments: `job_id`, `generation`,
 #: `current_generation` (or `None`), `action`, `verdict`, `worker`, `late_by` (the time since the lease was

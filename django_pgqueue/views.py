@@ -93,7 +93,7 @@ class MetricsView(View):
 
         try:
             snapshots = self._get_cached_metrics_data()
-        except (DatabaseError, InterfaceError, TimeoutError):
+        except DatabaseError, InterfaceError, TimeoutError:
             return HttpResponse("The database is unavailable.\n", status=503, content_type=TEXT_CONTENT_TYPE)
         by_alias = {
             alias: None if isinstance(data, Exception) else QueueMetrics(*data)

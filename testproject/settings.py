@@ -2,10 +2,8 @@
 
 import os
 from datetime import timedelta
-from importlib.util import find_spec
 from pathlib import Path
 
-import django
 import environ
 
 from testproject import embedded
@@ -47,7 +45,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.messages",
     "django.contrib.staticfiles",
-    *(["django_tasks"] if find_spec("django_tasks") and django.VERSION < (6, 0) else []),
     "django_pgqueue",
     "testproject.shop",
     "testproject.lab",
@@ -94,8 +91,4 @@ TIME_ZONE = "UTC"
 USE_TZ = True
 
 OUTBOX = "testproject.shop.outbox.OutboxBackend"
-if django.VERSION >= (6, 1):
-    MAILERS = {"default": {"BACKEND": OUTBOX, "OPTIONS": {"file_path": SHOP_FILES / "mails"}}}
-else:
-    EMAIL_BACKEND = OUTBOX
-    EMAIL_FILE_PATH = SHOP_FILES / "mails"
+MAILERS = {"default": {"BACKEND": OUTBOX, "OPTIONS": {"file_path": SHOP_FILES / "mails"}}}

@@ -4,17 +4,17 @@ import logging
 from collections.abc import Iterator
 from datetime import timedelta
 
-import django
 import pytest
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail import send_mail
 from django.core.management import CommandError, call_command
 from django.db import connections
+from django.tasks import TaskResultStatus, default_task_backend, task, task_backends
+from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 
 from django_pgqueue import task as our_task
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import TaskResultDoesNotExist, TaskResultStatus, task_backends
 from django_pgqueue.constants import State
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Job
@@ -22,16 +22,7 @@ from testproject.consumer import complete
 
 pytestmark = pytest.mark.compat
 
-if django.VERSION >= (6, 0):
-    from django.tasks import default_task_backend, task
-    from django.tasks.exceptions import TaskResultMismatch
-
-    IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
-else:
-    from django_tasks import default_task_backend, task
-    from django_tasks.exceptions import TaskResultMismatch
-
-    IMMEDIATE = "django_tasks.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 
 PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
 logger = logging.getLogger(__name__)

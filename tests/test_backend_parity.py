@@ -13,17 +13,17 @@ import pathlib
 import types
 import uuid
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
+import django.tasks
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.management import call_command
 from django.db import connections, models, transaction
+from django.tasks import TaskResultStatus
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy
 
-from django_pgqueue.compat import TASKS_PACKAGE, TaskResultStatus
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.models import Job
 from testproject.shop.models import Order
@@ -31,8 +31,8 @@ from testproject.shop.models import Order
 pytestmark = pytest.mark.compat
 
 PGQUEUE_BACKEND = "django_pgqueue.backend.PgQueueBackend"
-IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
-task = import_module(TASKS_PACKAGE).task  # django_pgqueue.task accepts more types than Django does.
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
+task = django.tasks.task  # django_pgqueue.task accepts more types than Django does.
 NUL = chr(0)
 Point = collections.namedtuple("Point", "x y")
 

@@ -1,6 +1,5 @@
 """Tasks whose annotations cannot be evaluated at run time."""
 
-import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,9 +12,6 @@ pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-if sys.version_info < (3, 14):
-    pytest.skip("Annotations are deferred from Python 3.14.", allow_module_level=True)
 
 
 @task(unique_key="total-{customer}", transactional=True)

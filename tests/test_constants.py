@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import constants, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options, parse_backend_options
 from django_pgqueue.management.worker_options import add_worker_arguments, build_worker_settings
 from django_pgqueue.worker.options import WorkerSettings

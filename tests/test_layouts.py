@@ -3,9 +3,9 @@
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
-from importlib import import_module
 from io import StringIO
 
+import django.tasks
 import pytest
 from django.core.management import call_command
 from django.urls import reverse
@@ -13,7 +13,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from django_pgqueue import Every, InvalidPayload, chain, task
-from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.layouts import describe_layout, restore_layout
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import (
@@ -95,7 +94,7 @@ def keep_secret(value):
     return {"token": {"second-secret": 1, "first": 2}}
 
 
-@import_module(TASKS_PACKAGE).task
+@django.tasks.task
 def django_echo(value):
     return value
 

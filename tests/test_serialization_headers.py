@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from django.db import connection
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import chain, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.jobs.amend import replace_headers
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import match_indexed_header

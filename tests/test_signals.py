@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 
+import django.tasks.signals
 import pytest
 from django.dispatch import Signal
+from django.tasks.signals import task_finished
 
-from django_pgqueue import compat, signals
+from django_pgqueue import signals
 from django_pgqueue.signals import send_signal
 
 pytestmark = pytest.mark.essential
@@ -44,20 +46,20 @@ def test_signal_is_skipped_if_nothing_would_receive_or_log_it(
     logger = logging.Logger("django.tasks", logging.INFO)
     logger.handlers = [console, mail]
     monkeypatch.setattr(signals, "_LOGGER", logger)
-    assert signals.should_send_signal(compat.task_finished, level) is expected
+    assert signals.should_send_signal(task_finished, level) is expected
 
 
 def test_signal_is_skipped_without_a_log_handler_or_receiver(monkeypatch) -> None:
     """Python's last-resort handler would only repeat the traceback that the worker has printed."""
     monkeypatch.setattr(signals, "_LOGGER", logging.Logger("bare", logging.INFO))
-    assert not signals.should_send_signal(compat.task_finished, logging.INFO)
-    assert not signals.should_send_signal(compat.task_finished, logging.ERROR)
+    assert not signals.should_send_signal(task_finished, logging.INFO)
+    assert not signals.should_send_signal(task_finished, logging.ERROR)
 
 
 @pytest.mark.parametrize("weak", [True, False])
 @pytest.mark.parametrize("name", ["task_enqueued", "task_started", "task_finished"])
 def test_has_receivers_counts_only_the_projects_receivers(name: str, weak: bool) -> None:
-    signal = getattr(compat, name)
+    signal = getattr(django.tasks.signals, name)
 
     def receiver(**kwargs: object) -> None:
         pass

@@ -5,9 +5,9 @@ from itertools import count
 from typing import Any
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import InvalidPayload, JobContext, chain, group, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.workflows import Workflow
 from django_pgqueue.testing import run_jobs

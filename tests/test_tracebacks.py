@@ -15,7 +15,6 @@ from django.core.management import call_command
 
 import django_pgqueue
 from django_pgqueue import task
-from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.formatting import format_duration
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
@@ -161,7 +160,7 @@ def test_traceback_is_rendered_once_for_failure_row_and_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Rendering a traceback can take longer than running a short job."""
-    monkeypatch.setattr(logging.getLogger(TASKS_PACKAGE), "disabled", True)
+    monkeypatch.setattr(logging.getLogger("django.tasks"), "disabled", True)
     rendered: list[str] = []
     render = traceback.TracebackException.format
 

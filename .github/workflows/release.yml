@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Check that the tag matches the version
         run: |
           version=$(python -c 'import django_pgqueue; print(django_pgqueue.__version__)')
@@ -49,7 +49,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/download-artifact@v6
         with:
           artifact-ids: ${{ needs.build.outputs.artifact-id }}

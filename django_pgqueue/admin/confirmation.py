@@ -141,7 +141,7 @@ def decode_jobs(request: HttpRequest, field: str) -> list[SelectedJob]:
         id_deltas, generations, finished = signing.loads(request.POST.get(field, ""), salt=field)
     except signing.BadSignature:
         return []
-    return list(map(SelectedJob, accumulate(id_deltas), generations, finished))
+    return list(map(SelectedJob, accumulate(id_deltas), generations, finished, strict=True))
 
 
 def encode_jobs(jobs: Iterable[SelectedJob], field: str) -> str:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from django.http import HttpRequest, HttpResponse
 
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
-
-RowT = TypeVar("RowT")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +47,7 @@ class StatusPage:
     details: Sequence[tuple[str, str]] = ()
 
 
-def render_details(obj: RowT, fields: Iterable[Callable[[RowT], str]]) -> list[tuple[str, str]]:
+def render_details[RowT](obj: RowT, fields: Iterable[Callable[[RowT], str]]) -> list[tuple[str, str]]:
     """Return the label and value of each `@admin.display` function in `fields`, omitting empty values."""
     details = [(field.short_description, field(obj)) for field in fields]  # type: ignore[attr-defined]
     return [(label, value) for label, value in details if value and value != display.EMPTY_VALUE]

@@ -104,7 +104,7 @@ class Submission:
         earlier = len(_peek_messages(self._request))
         try:
             response = call_view()
-        except (PermissionDenied, Http404):
+        except PermissionDenied, Http404:
             self._events.delete()
             raise
         except Exception:  # The view may have committed some changes.

@@ -261,7 +261,7 @@ class WorkerAdmin(StatusPageAdmin):
             try:
                 visible = self.get_queryset(request).get(pk=worker_id)
                 worker = drain_worker(visible.pk, by=request.user.get_username(), using=get_queue_database())
-            except (Worker.DoesNotExist, ValueError):
+            except Worker.DoesNotExist, ValueError:
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 if visible.drain_requested_at is None:

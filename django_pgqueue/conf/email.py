@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from typing import Any
 
-import django
 from django.conf import global_settings, settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
@@ -68,12 +66,11 @@ def get_max_email_bytes() -> int:
 
 
 def _get_mailers() -> Mapping[str, Mapping[str, Any]] | None:
-    return getattr(settings, "MAILERS", None) if django.VERSION >= (6, 1) else None
+    return getattr(settings, "MAILERS", None)
 
 
 def _get_email_backend_setting() -> str:
-    # Reading the setting is deprecated in Django 6.1. Changing the filters is not thread-safe, so do it only there.
-    with warnings.catch_warnings(action="ignore") if django.VERSION >= (6, 1) else nullcontext():
+    with warnings.catch_warnings(action="ignore"):  # Reading the setting is deprecated.
         return getattr(settings, "EMAIL_BACKEND", SMTP_BACKEND_PATH)
 
 
@@ -101,7 +98,7 @@ def get_test_email_settings() -> dict[str, Any]:
     if (mailers := _get_mailers()) is not None:
         return {"MAILERS": mailers}
     names = [name for name in [*dir(global_settings), "EMAIL_FILE_PATH"] if name.startswith("EMAIL_")]
-    with warnings.catch_warnings(action="ignore"):  # These settings are deprecated in Django 6.1.
+    with warnings.catch_warnings(action="ignore"):  # These settings are deprecated.
         values = {name: getattr(settings, name) for name in names if hasattr(settings, name)}
     return {**values, "EMAIL_DELIVERY_BACKEND": _get_delivery_backend_path()}
 

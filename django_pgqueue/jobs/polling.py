@@ -6,8 +6,8 @@ import math
 from datetime import timedelta
 
 from django.db import connections
+from django.tasks.exceptions import TaskResultDoesNotExist
 
-from ..compat import TaskResultDoesNotExist
 from ..constants import FINISHED_STATES, State
 from ..current_job import CURRENT_JOB
 from ..db.connections import get_idle_pooled_connections, in_test_transaction

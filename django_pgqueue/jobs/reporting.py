@@ -12,16 +12,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-from ..compat import (
-    BaseTaskBackend,
-    Task,
-    TaskResult,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
+from django.tasks import TaskResultStatus
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
+
+from ..compat import Task, TaskResult
 from ..constants import EventKind, FailureKind, State
 from ..current_job import reraise_interruption
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout

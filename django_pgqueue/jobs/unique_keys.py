@@ -13,8 +13,8 @@ from weakref import WeakValueDictionary
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.tasks import task_backends
 
-from ..compat import task_backends
 from ..db.connections import log_callback_errors
 from ..db.notify import notify_workers_after_commit
 from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all, fetch_dicts

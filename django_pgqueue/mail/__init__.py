@@ -15,8 +15,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.mail import EmailMessage
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import transaction
+from django.tasks import task_backends
 
-from ..compat import task_backends
 from ..conf import get_backend_queues
 from ..conf.email import (
     get_delivery_backend_class,

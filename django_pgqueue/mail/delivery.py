@@ -10,7 +10,6 @@ from contextlib import suppress
 from email.utils import formataddr, getaddresses
 from typing import Any
 
-import django
 from django.core import mail
 from django.core.mail.backends import smtp
 
@@ -226,10 +225,8 @@ class _Delivery:
 
 def _create_connection(using: str | None) -> Any:
     backend_class = get_delivery_backend_class(using)
-    if using is not None:
-        connection = mail.mailers[using]  # type: ignore[attr-defined,unused-ignore]
-    else:  # Django 6.1 deprecates get_connection(), and creating its SMTP backend without an alias argument.
-        connection = backend_class(alias=None) if django.VERSION >= (6, 1) else backend_class()
+    # Django deprecates get_connection(), and creating its SMTP backend without an alias argument.
+    connection = backend_class(alias=None) if using is None else mail.mailers[using]
     if isinstance(connection, smtp.EmailBackend) and connection.timeout is None:
         connection.timeout = SMTP_TIMEOUT_SECONDS
     return connection

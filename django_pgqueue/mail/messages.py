@@ -21,7 +21,6 @@ from os import PathLike, fsdecode
 from pathlib import Path
 from typing import Any
 
-import django
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.core.mail import message as django_message
 from django.core.mail.backends import console, locmem, smtp
@@ -113,13 +112,9 @@ def decode_message(stored: dict[str, Any]) -> EmailMultiAlternatives:
 def _validate_and_render(message: EmailMessage) -> None:
     """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
     addresses = filter(None, [message.from_email, *message.recipients()])
-    if django.VERSION >= (6, 0):
-        backend = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
-        for address in addresses:
-            backend.prep_address(address)
-    else:
-        for address in addresses:
-            django_message.sanitize_address(address, message.encoding or "utf-8")
+    backend = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
+    for address in addresses:
+        backend.prep_address(address)
     message.body = message.body or ""
     message.message().as_bytes()
 
@@ -184,8 +179,7 @@ def _encode_attachment(attachment: Any) -> Any:
         return _encode_part(attachment)
     filename, content, mimetype = attachment
     if isinstance(content, EmailMessage):
-        rendered: Any = content.message()
-        content = rendered if django.VERSION >= (6, 0) else rendered.as_bytes(linesep="\r\n")
+        content = content.message()
     return [
         # A path stays a path, because the delivering backend decides whether it accepts one.
         {"path": _encode(fsdecode(filename))}
@@ -236,8 +230,7 @@ def _decode_legacy_part(stored: dict[str, Any]) -> MIMEBase:
     del part["Content-Type"], part["MIME-Version"]
     for name, stored_value in stored["headers"]:
         value = _decode(stored_value)
-        # Early releases of Python 3.12 cannot render non-ASCII text unless it is a header object.
-        if django.VERSION >= (6, 0) and not value.isascii() and not SURROGATE.search(value):
+        if not value.isascii() and not SURROGATE.search(value):
             value = email.policy.default.header_fetch_parse(name, value)
         part[name] = value
     if isinstance(payload := stored["payload"], list):

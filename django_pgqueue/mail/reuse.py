@@ -16,8 +16,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from django.core.mail.backends import smtp
+from django.tasks import task_backends
 
-from ..compat import register_at_fork, task_backends
+from ..compat import register_at_fork
 from ..conf.email import get_email_task_backend
 from ..jobs.lease import seconds_since_boot
 from ..jobs.running.local_job import LocalJob

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import TypeVar
 
 from django.core.management.base import CommandParser
 from django.db import DatabaseError, InterfaceError
@@ -12,8 +11,6 @@ from django.db import DatabaseError, InterfaceError
 from ..constants import STATUS_TIMEOUT
 from ..monitoring.databases import query_databases
 from .base import add_database_option, format_database_error
-
-T = TypeVar("T")
 
 
 def add_status_query_options(parser: CommandParser) -> None:
@@ -27,7 +24,7 @@ def add_status_query_options(parser: CommandParser) -> None:
     )
 
 
-def fetch_status_of_databases(
+def fetch_status_of_databases[T](
     query: Callable[[str], T], *, aliases: Sequence[str], timeout: timedelta
 ) -> dict[str, T | str]:
     """Call `query` with each database alias, and return its results by alias.

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import DatabaseError, InterfaceError
 from django.utils import translation
@@ -15,10 +15,8 @@ from django.utils import translation
 from ..db.connections import atomic_with_statement_timeout, close_all_connections, use_dedicated_connection
 from ..db.sessions import shut_down_socket
 
-T = TypeVar("T")
 
-
-def query_databases(
+def query_databases[T](
     query: Callable[[str], T], aliases: Sequence[str], *, timeout: timedelta
 ) -> dict[str, T | Exception]:
     """Call `query` with each database alias, and return its result or its database error by alias.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, tzinfo
 from enum import IntEnum, auto
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.db.models import (
     Case,
@@ -125,7 +125,7 @@ class ModelObjectReference:
         return f"{self.key} ({_(self.state)})" if self.state else self.key
 
 
-JobHistoryMessageValue: TypeAlias = (
+type JobHistoryMessageValue = (
     "str | int | datetime | ModelObjectReference | JobHistoryMessage | tuple[JobHistoryMessage, ...]"
 )
 
@@ -487,7 +487,7 @@ def _iter_candidate_claim_times(records: JobHistoryRecords, generation: int) -> 
 
 
 # An attempt's status, and when the attempt ended, if that is known.
-_Outcome: TypeAlias = tuple[AttemptStatus, datetime | None]
+type _Outcome = tuple[AttemptStatus, datetime | None]
 
 
 def _get_attempt_outcome(records: JobHistoryRecords, generation: int) -> _Outcome:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import TypeAlias, TypeGuard, cast
+from typing import TypeGuard, cast
 
 from django.utils import timezone
 from django.utils.translation import gettext_noop
@@ -17,7 +17,7 @@ from ..db.routing import get_queue_database, require_selected_database
 from ..models import Job
 from ..tasks.backends import get_task_backend_databases
 
-JobReference: TypeAlias = "int | str | TaskResult | Job"
+type JobReference = int | str | TaskResult | Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

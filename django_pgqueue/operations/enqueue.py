@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from django.db import transaction
 from django.db.models import Max
+from django.tasks.exceptions import InvalidTask
 from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
-from ..compat import InvalidTask
 from ..constants import MAX_ACTOR, EventKind
 from ..exceptions import InvalidPayload
 from ..models import Event

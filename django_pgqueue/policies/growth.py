@@ -17,8 +17,8 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from django.db import connections
+from django.tasks.exceptions import InvalidTask
 
-from ..compat import InvalidTask
 from ..constants import SETTLE_TASK, EventKind
 from ..db.sql import fetch_all
 from ..exceptions import JobCancelled

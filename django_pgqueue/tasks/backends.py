@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
+from django.tasks import task_backends
 from django.utils.module_loading import import_string
 
-from ..compat import TaskResult, task_backends
+from ..compat import TaskResult
 from ..conf import BACKEND_PATH, get_raw_backend_options, parse_backend_options
 from ..db.routing import get_backend_databases, get_queue_database, iter_queue_databases
 from .schedules import ScheduleDeclaration
@@ -64,7 +65,7 @@ def get_backend_max_attempts(alias: str) -> int | None:
     """Return the MAX_ATTEMPTS of a backend, None if its options cannot be read."""
     try:
         return parse_backend_options(alias, get_raw_backend_options(alias)).max_attempts
-    except (ImproperlyConfigured, LookupError):
+    except ImproperlyConfigured, LookupError:
         return None
 
 

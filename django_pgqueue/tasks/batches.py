@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
-from ..compat import InvalidTask
+from django.tasks.exceptions import InvalidTask
+
 from ..exceptions import InvalidPayload
-
-T = TypeVar("T")
 
 MAX_HELD_JOBS = 1_000_000
 MAX_HELD_BYTES = 512 * 1024**2
@@ -21,7 +19,7 @@ _CONTAINERS = (dict, list, tuple, set)
 _MAX_UNTRACKED_BYTES = 100
 
 
-def limit_count(items: Iterable[T], maximum: int, description: str) -> Iterator[T]:
+def limit_count[T](items: Iterable[T], maximum: int, description: str) -> Iterator[T]:
     """Yield the items, and raise InvalidTask if there are more than `maximum`. `description` names them."""
     for count, item in enumerate(items, 1):
         if count > maximum:

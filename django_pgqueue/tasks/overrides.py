@@ -79,7 +79,7 @@ def _decode_option(name: str, value: Any) -> Any:
         if name == "on_duplicate":
             return value if value in ("existing", "replace") else None
         return value if isinstance(value, str) else _decode_limit(**value)
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except KeyError, TypeError, ValueError, OverflowError:
         return None
 
 

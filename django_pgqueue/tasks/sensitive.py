@@ -13,7 +13,9 @@ from functools import lru_cache
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, cast
 
-from ..compat import InvalidTask, Task, get_signature
+from django.tasks.exceptions import InvalidTask
+
+from ..compat import Task, get_signature
 from ..serialization import load_json_lenient
 from .arguments import POSITIONAL_KINDS, get_placeholder_names
 from .options import ExtraOptions

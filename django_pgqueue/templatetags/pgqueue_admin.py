@@ -9,7 +9,6 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-import django
 from django import template
 from django.http import HttpRequest
 from django.utils.html import format_html
@@ -55,9 +54,9 @@ def nonce_attribute(context: template.Context) -> str:
 
 @register.simple_tag(takes_context=True)
 def media_with_nonce(context: template.Context, media: Any) -> Any:
-    """Render a `Media` object with the nonce. Before Django 6.1, neither `Media` nor the admin supports nonces."""
+    """Render a `Media` object with the nonce."""
     nonce = context.get("csp_nonce")
-    return media if nonce is None or django.VERSION < (6, 1) else media.render(attrs={"nonce": nonce})
+    return media if nonce is None else media.render(attrs={"nonce": nonce})
 
 
 @register.simple_tag

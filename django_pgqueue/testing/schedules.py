@@ -7,9 +7,10 @@ from typing import cast
 from uuid import uuid4
 
 from django.db import connections
+from django.tasks import task_backends
 
 from ..backend import PgQueueBackend
-from ..compat import Task, TaskResult, is_task, task_backends
+from ..compat import Task, TaskResult, is_task
 from ..db.routing import get_queue_database, use_database
 from ..jobs.lease import EPOCH
 from ..jobs.reporting import send_task_enqueued_for_jobs
@@ -116,7 +117,7 @@ def _can_query_postgresql(using: str) -> bool:
         return False
     try:
         connections[using].cursor().close()
-    except (AssertionError, RuntimeError):  # SimpleTestCase and pytest-django forbid queries in these ways.
+    except AssertionError, RuntimeError:  # SimpleTestCase and pytest-django forbid queries in these ways.
         return False
     return True
 

@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
 
 from django.db import OperationalError
 
@@ -38,8 +37,6 @@ from .attempt.failures import add_missing_task_advice
 from .attempt.loader import IMPORT_RETRY_SECONDS, ImportFailure, UnimportableTaskTracker
 from .options import WorkerSettings
 from .reporter import JobOutcomeReporter
-
-T = TypeVar("T")
 
 BATCH_SIZE = 1000
 SIGNAL_BATCH_SIZE = 20  # The reporter reconnects for each batch, and must show progress at shutdown.
@@ -214,7 +211,7 @@ class UnknownTaskSweeper:
             self._on_limit_capacity(list(keys))
 
 
-def _split(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def _split[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 

@@ -43,7 +43,7 @@ class DemoConsole:
         )
         self._bar = self._progress.add_task("preparing", total=None)
 
-    def __enter__(self) -> "DemoConsole":
+    def __enter__(self) -> DemoConsole:
         self._progress.start()
         return self
 

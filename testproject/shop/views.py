@@ -2,17 +2,13 @@ from django import forms
 from django.contrib.auth.decorators import login_required, permission_required
 from django.db import transaction
 from django.shortcuts import get_object_or_404, redirect, render
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.views.decorators.cache import never_cache
 
 from django_pgqueue import operations
 
 from .models import ProductImport
 from .tasks import import_products
-
-try:
-    from django.tasks.exceptions import TaskResultDoesNotExist
-except ImportError:  # Django 5.2
-    from django_tasks.exceptions import TaskResultDoesNotExist
 
 
 class ImportForm(forms.Form):

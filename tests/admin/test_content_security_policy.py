@@ -7,7 +7,6 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-import django
 import pytest
 from django.http import HttpRequest
 from django.test import Client
@@ -26,7 +25,7 @@ def add_nonce(request: HttpRequest) -> dict[str, str]:
 
 @pytest.fixture
 def nonce_in_context(settings: Any) -> None:
-    """Provide a nonce under the same name as Django's `csp` context processor, which Django 5.2 lacks."""
+    """Provide a nonce under the same name as Django's `csp` context processor."""
     templates = deepcopy(settings.TEMPLATES)
     templates[0]["OPTIONS"]["context_processors"].append(f"{__name__}.add_nonce")
     settings.TEMPLATES = templates
@@ -49,7 +48,6 @@ def test_stylesheets_import_nothing() -> None:
 
 
 @pytest.mark.compat
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="Django's admin supports nonces from version 6.1.")
 def test_every_resource_of_every_page_has_the_nonce(nonce_in_context: None, superuser_client: Client) -> None:
     incident.create_incident()
     rows = {model: model._default_manager.order_by("pk")[0].pk for model in MODELS}

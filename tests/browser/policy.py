@@ -5,7 +5,6 @@ from copy import deepcopy
 from importlib import import_module
 from typing import Any
 
-import django
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
@@ -17,8 +16,6 @@ def get_strict_policy_settings() -> dict[str, Any]:
 
     From Django 6.1, that policy allows only the scripts and stylesheets that have the response's nonce.
     """
-    if django.VERSION < (6, 1):
-        return {"MIDDLEWARE": ["tests.browser.policy.strict_policy", *settings.MIDDLEWARE]}
     nonce = import_module("django.utils.csp").CSP.NONCE
     templates: Any = deepcopy(settings.TEMPLATES)
     templates[0]["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")

@@ -9,10 +9,10 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import transaction
+from django.tasks.signals import task_enqueued, task_finished
 
 from django_pgqueue import Every, chain, operations, step, use_database
 from django_pgqueue.checks import check_queue_configuration
-from django_pgqueue.compat import task_enqueued, task_finished
 from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.management.worker_options import resolve_backend_option

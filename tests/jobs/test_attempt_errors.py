@@ -7,10 +7,10 @@ from datetime import timedelta
 import pytest
 from django.core.management import call_command
 from django.db import connection
+from django.tasks.signals import task_finished, task_started
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import Backoff, Snooze, task
-from django_pgqueue.compat import task_finished, task_started
 from django_pgqueue.testing import run_jobs
 
 pytestmark = pytest.mark.compat

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 from django.db import IntegrityError, connection
+from django.tasks import task_backends
 
 from django_pgqueue import chain, operations, task
-from django_pgqueue.compat import task_backends
 from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.callbacks import DUE_CALLBACK, skip_callbacks_on_cancellation
 from django_pgqueue.jobs.finish import save_outcomes

@@ -6,12 +6,14 @@ import uuid
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, date, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
+from django.tasks import TaskResultStatus
+from django.tasks.exceptions import InvalidTask
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
@@ -20,7 +22,6 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from django_pgqueue import InvalidPayload, chain, step, task
-from django_pgqueue.compat import InvalidTask, TaskResultStatus
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
 from django_pgqueue.jobs.claim import ClaimFilter, claim
 from django_pgqueue.models import Job
@@ -29,7 +30,6 @@ from testproject.shop.models import Order
 
 pytestmark = pytest.mark.essential
 
-T = TypeVar("T")
 WORKER = "worker-1"
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 
@@ -60,7 +60,7 @@ def use_second_connection() -> Iterator[None]:
         connections["default"] = original
 
 
-def run_async(view: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run_async[T](view: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine in a new event loop, then close the connections that it used."""
 
     async def run() -> T:

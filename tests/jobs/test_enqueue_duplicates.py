@@ -9,9 +9,10 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.db.models.functions import Now
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
 
 from django_pgqueue import Limit, task
-from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.results import task_result_from_lease
 from django_pgqueue.maintenance.expire import cancel_expired_jobs

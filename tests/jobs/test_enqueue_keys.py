@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
+from django.tasks import TaskResultStatus
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
 
 from django_pgqueue import Limit, operations, task
-from django_pgqueue.compat import InvalidTask, TaskResultStatus, task_enqueued
 from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.models import Effect, Event, Job

@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 from django.core.management import call_command
 from django.db import transaction
+from django.tasks.signals import task_finished
 from django.test import override_settings
 
 from django_pgqueue import Backoff, JobContext, operations, task
-from django_pgqueue.compat import TASKS_PACKAGE, task_finished
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
@@ -72,7 +72,7 @@ def logs(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
         pass
 
     task_finished.connect(listen)
-    with caplog.at_level(logging.CRITICAL, TASKS_PACKAGE), caplog.at_level(logging.INFO):
+    with caplog.at_level(logging.CRITICAL, "django.tasks"), caplog.at_level(logging.INFO):
         yield caplog
     task_finished.disconnect(listen)
 
@@ -134,7 +134,7 @@ def test_success_is_not_logged_when_info_is_disabled(caplog) -> None:
 
 
 def test_django_task_logger_logs_success_once(caplog) -> None:
-    with caplog.at_level(logging.INFO, TASKS_PACKAGE):
+    with caplog.at_level(logging.INFO, "django.tasks"):
         succeed.enqueue()
         run_worker()
     assert len([record for record in caplog.records if "state=SUCCESSFUL" in record.getMessage()]) == 1
@@ -181,7 +181,7 @@ def test_worker_logs_successes_only_with_debug_or_high_verbosity(debug: bool) ->
 
 
 def test_logging_failure_of_expired_job_does_not_import_its_task(caplog, monkeypatch) -> None:
-    caplog.set_level(logging.ERROR, TASKS_PACKAGE)
+    caplog.set_level(logging.ERROR, "django.tasks")
     imported: list[str] = []
     monkeypatch.setattr("django_pgqueue.tasks.registry.find_task", imported.append)
     job = new_job(task="shop.crashing.task", max_attempts=1)

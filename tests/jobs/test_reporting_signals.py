@@ -6,15 +6,15 @@ from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
-import django
 import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.dispatch import Signal
+from django.tasks import TaskResultStatus
+from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import TaskResultStatus, task_enqueued, task_finished, task_started
 from django_pgqueue.constants import FailureKind, JobWriteKind, State, Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.reporting import send_terminated_job_signals
@@ -208,7 +208,7 @@ def test_logging_handler_that_raises_does_not_affect_job_outcome(listen: Listen)
 
     for signal in (*SIGNALS.values(), job_failed):  # Django logs what a receiver raised
         listen(signal, failing_receiver)
-    names = ("django_pgqueue", "django.tasks", "django_tasks", "django.dispatch")
+    names = ("django_pgqueue", "django.tasks", "django.dispatch")
     loggers = [logging.getLogger(name) for name in names]
     handler = FailingHandler()
     for logger in loggers:
@@ -267,7 +267,7 @@ def test_enqueued_signal_is_sent_inside_callers_transaction(received_signals) ->
 @pytest.mark.django_db(transaction=True)
 def test_django_logs_successes_and_failures(caplog) -> None:
     caplog.set_level(logging.INFO, logger="django_pgqueue")
-    name = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+    name = "django.tasks"
     caplog.set_level(logging.DEBUG, logger=name)
     double.enqueue(1)
     always_fail.enqueue()
@@ -284,8 +284,9 @@ def test_django_logs_successes_and_failures(caplog) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_task_finished_is_sent_when_lease_of_last_attempt_expires():
+    from django.tasks.signals import task_finished
+
     from django_pgqueue.backend import PgQueueBackend
-    from django_pgqueue.compat import task_finished
     from django_pgqueue.jobs import claim as jobs_claim
     from django_pgqueue.models import Job
 

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
+from django.tasks import TaskResultStatus, task_backends
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobContext, chain
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import TASKS_PACKAGE, TaskResult, TaskResultStatus, task_backends
+from django_pgqueue.compat import TaskResult
 from django_pgqueue.constants import State, Verdict
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.jobs.results import task_result_from_lease
@@ -356,7 +357,7 @@ def test_worker_ignores_unknown_states_and_columns() -> None:
 
 def test_signal_sender_is_updated_when_tasks_setting_changes() -> None:
     assert get_signal_sender("default") is PgQueueBackend
-    tasks = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
+    tasks = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}
     with override_settings(TASKS=tasks):
         sender = get_signal_sender("default")
         assert sender is type(task_backends["default"])

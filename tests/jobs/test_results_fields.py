@@ -7,9 +7,9 @@ from datetime import date, timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks import TaskResultStatus, task_backends
 
 from django_pgqueue import task
-from django_pgqueue.compat import TASKS_PACKAGE, TaskResultStatus, task_backends
 from django_pgqueue.jobs.progress import Progress
 from django_pgqueue.models import Job
 from testproject import consumer
@@ -68,7 +68,7 @@ def test_refresh_updates_job_details_but_not_those_of_a_copy(is_async):
 
 
 def test_refresh_accepts_result_of_another_kind_of_backend(result, settings):
-    settings.TASKS = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}
     other = task_backends["default"].enqueue(replace(report, unique_key=None), [1], {})
     result = replace(result, id=other.id)
     result.refresh()

@@ -13,8 +13,10 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, connections, transaction
+from django.tasks import TaskResultStatus, task_backends
+from django.tasks.exceptions import TaskResultDoesNotExist
 
-from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_backends
+from django_pgqueue.compat import TaskResult
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.results import JobResult
 from django_pgqueue.models import Event, Job

@@ -7,8 +7,6 @@ from email.mime.multipart import MIMEMultipart
 from email.mime.text import MIMEText
 from typing import Any
 
-import django
-
 BINARY = bytes(range(256))
 
 
@@ -26,9 +24,6 @@ def build_mime_parts() -> list[Any]:
     container = MIMEMultipart("related", "boundary", [document, parsed])
     container.preamble = "Preamble"
     parts = [document, table, unencoded, container]
-    if django.VERSION >= (6, 0):
-        parts.append(MIMEPart())
-        parts[-1].set_content(
-            "Größe", filename="Prüfung " * 12 + ".txt", headers=["Content-Description: ä ö"]
-        )
+    parts.append(MIMEPart())
+    parts[-1].set_content("Größe", filename="Prüfung " * 12 + ".txt", headers=["Content-Description: ä ö"])
     return parts

@@ -1,4 +1,4 @@
-"""Fixtures that turn on the email backend, with `MAILERS` where Django has it, and run a real SMTP server."""
+"""Fixtures that turn on the email backend and run a real SMTP server."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -10,7 +10,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import boto3
-import django
 import pytest
 import requests
 from anymail.backends import mandrill
@@ -185,8 +184,7 @@ def build_fields(kind: str) -> dict[str, Any]:
     ],
 )
 def test_request_is_the_same_as_without_the_queue(service: Service, name: str, kind: str) -> None:
-    needs_django_5 = kind in ("numeric header", "messages") and django.VERSION >= (6, 0)
-    if name == "amazon_ses" and (needs_django_5 or kind == "rendered subject"):
+    if name == "amazon_ses" and kind in ("numeric header", "messages", "rendered subject"):
         pytest.skip("The backend cannot send this message without the queue either")
     service.use(name)
     message = AnymailMessage("Grüße", "Größe\n", "Jörg <shop@example.com>", TO)

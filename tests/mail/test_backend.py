@@ -9,7 +9,6 @@ from email.mime.image import MIMEImage
 from pathlib import Path
 from typing import Any
 
-import django
 import pytest
 from django.conf import settings as django_settings
 from django.core import checks, mail
@@ -20,17 +19,18 @@ from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 from django.utils import translation
 
+from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.mail.attachments import BINARY, build_mime_parts
-from tests.mail.backends import HAS_MAILERS, LOCMEM, QUEUED, SMTP, send_directly
+from tests.mail.backends import LOCMEM, QUEUED, SMTP, send_directly
 from tests.mail.smtp_server import MailServer
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
 TO = ["ada@example.com"]
-USING = "real" if HAS_MAILERS else None
+USING = "real"
 
 
 def deliver(message: EmailMessage) -> Any:
@@ -42,10 +42,9 @@ def deliver(message: EmailMessage) -> Any:
 
 
 def build_inline_image() -> Any:
-    if django.VERSION >= (6, 0):
-        part = MIMEPart()
-        part.set_content(BINARY, maintype="image", subtype="png", disposition="inline", cid="<logo>")
-        return part
+    part = MIMEPart()
+    part.set_content(BINARY, maintype="image", subtype="png", disposition="inline", cid="<logo>")
+    return part
     image = MIMEImage(BINARY, "png")
     image["Content-ID"] = "<logo>"
     return image
@@ -90,7 +89,7 @@ def test_server_receives_the_same_message_as_without_the_queue(server: MailServe
     message.send()
     run_jobs(raise_errors=True)
     send_directly(message)
-    queued, sent_directly = map(describe, server.envelopes, server.messages)
+    queued, sent_directly = map(describe, server.envelopes, server.messages, strict=True)
     assert queued == sent_directly
     assert "hidden@example.com" in queued[1]
 
@@ -106,7 +105,6 @@ def test_mime_parts_arrive_as_without_the_queue(server: MailServer) -> None:
     assert queued == direct
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="Django 5.2 encodes the whole header")
 def test_non_ascii_filename_of_a_legacy_mime_part_arrives_intact(server: MailServer) -> None:
     server.start()
     part = MIMEApplication(BINARY, "pdf")
@@ -123,7 +121,7 @@ def test_message_id_and_date_are_added_without_changing_the_callers_message(queu
     before = copy.deepcopy(vars(message))
     delivered = deliver(message)
     assert list(delivered.extra_headers) == ["X-A", "Date", "Message-ID"]
-    assert vars(message) | {"connection": None} == before | {"connection": None}  # Django 5.2 sets that.
+    assert vars(message) == before
 
 
 def test_lazy_text_is_translated_at_enqueue(queued: None) -> None:
@@ -288,12 +286,27 @@ def test_invalid_settings_fail_the_check_and_the_call(configure: Any, options: A
         mail.send_mail("Hi", "", None, TO)
 
 
-@pytest.mark.skipif(HAS_MAILERS, reason="MAILERS names the delivering backend")
+@pytest.mark.usefixtures("without_mailers")
 def test_delivery_backend_as_a_top_level_setting_is_reported() -> None:
     with override_settings(EMAIL_BACKEND=QUEUED, EMAIL_DELIVERY_BACKEND=LOCMEM):
-        assert "not a top-level setting" in get_email_errors()[0]
+        (error,) = check_queue_configuration()
+        assert error.id == "django_pgqueue.E022" and "not a top-level setting" in error.msg
         with pytest.raises(ImproperlyConfigured, match="not a top-level setting"):
             mail.send_mail("Hi", "", None, TO)
+
+
+@pytest.mark.usefixtures("without_mailers")
+def test_email_backend_setting_delivers_with_the_smtp_settings() -> None:
+    server = MailServer()
+    server.start()
+    try:
+        with override_settings(EMAIL_BACKEND=QUEUED, EMAIL_HOST="127.0.0.1", EMAIL_PORT=server.port):
+            mail.send_mail("Hi", "", None, TO)
+            assert server.messages == []
+            run_jobs()
+    finally:
+        server.stop()
+    assert [message["Subject"] for message in server.messages] == ["Hi"]
 
 
 def test_path_as_file_name_reaches_a_backend_that_accepts_it(configure: Any) -> None:
@@ -314,7 +327,6 @@ def test_path_as_file_name_raises_the_error_of_djangos_backend(queued: None) -> 
     assert not Job.objects.exists()
 
 
-@pytest.mark.skipif(not HAS_MAILERS, reason="needs MAILERS")
 class TestMailers:
     @pytest.mark.parametrize("options", [{}, {"using": "typo"}])
     def test_unknown_alias_is_reported(self, options: dict[str, str]) -> None:
@@ -355,7 +367,7 @@ def test_deployment_check_warns_about_a_development_backend(configure: Any, name
     configure(f"django.core.mail.backends.{name}.EmailBackend")
     (warning,) = get_deployment_warnings()
     assert name in warning.msg and not warning.is_serious()
-    assert ("MAILERS['real']" if HAS_MAILERS else "EMAIL_DELIVERY_BACKEND") in warning.hint
+    assert ("MAILERS['real']") in warning.hint
     assert warning not in checks.run_checks()
 
 

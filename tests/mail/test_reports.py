@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-import django
 import pytest
 from django.core import mail
 from django.db import DatabaseError, connection, transaction
@@ -25,7 +24,7 @@ ROOT = "root@example.com"
 
 @pytest.fixture(autouse=True)
 def admins(settings: Any) -> None:
-    settings.ADMINS = [ROOT] if django.VERSION >= (6, 0) else [("Root", ROOT)]
+    settings.ADMINS = [ROOT]
 
 
 @pytest.fixture

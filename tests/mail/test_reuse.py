@@ -26,7 +26,6 @@ from django_pgqueue.models import Failure, Job
 from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until
 from tests.mail.attempts import run_attempts
-from tests.mail.backends import HAS_MAILERS
 from tests.mail.smtp_server import MailServer
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
@@ -49,9 +48,7 @@ def send(*to: str) -> str:
     return Job.objects.get().state
 
 
-def override_option(name: str, setting: str, value: Any) -> Any:
-    if not HAS_MAILERS:
-        return override_settings(**{setting: value})
+def override_option(name: str, value: Any) -> Any:
     real = settings.MAILERS["real"]
     real = {**real, "OPTIONS": {**real["OPTIONS"], name: value}}
     return override_settings(MAILERS={**settings.MAILERS, "real": real})
@@ -111,21 +108,17 @@ def test_old_connection_is_replaced(server: MailServer, monkeypatch: pytest.Monk
     assert (server.connection_count, server.quit_count) == (2, 1)
 
 
-@pytest.mark.parametrize(
-    ("name", "setting", "value"), [("username", "EMAIL_HOST_USER", "acme"), ("timeout", "EMAIL_TIMEOUT", 7)]
-)
-def test_changed_option_closes_the_connection(
-    server: MailServer, name: str, setting: str, value: Any
-) -> None:
+@pytest.mark.parametrize(("name", "value"), [("username", "acme"), ("timeout", 7)])
+def test_changed_option_closes_the_connection(server: MailServer, name: str, value: Any) -> None:
     send(ADA)
-    with override_option(name, setting, value):
+    with override_option(name, value):
         assert send(BOB) == "done"
     assert (server.connection_count, server.quit_count) == (2, 1)
 
 
 def test_tenants_with_a_lazy_login_do_not_share_a_connection(server: MailServer) -> None:
     tenant = Mock(user="acme")
-    with override_option("username", "EMAIL_HOST_USER", lazy(lambda: tenant.user, str)()):
+    with override_option("username", lazy(lambda: tenant.user, str)()):
         send(ADA)
         tenant.user = "globex"
         send(BOB)

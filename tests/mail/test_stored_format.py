@@ -9,7 +9,6 @@ from django.core import mail
 from django_pgqueue.mail.messages import decode_message
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.mail.backends import HAS_MAILERS
 from tests.support.jobs import new_job
 
 pytestmark = [pytest.mark.essential, pytest.mark.usefixtures("queued")]
@@ -41,7 +40,7 @@ STORED = {
 
 
 def build_payload(message):
-    kwargs = {"message": message, "using": "real" if HAS_MAILERS else None}
+    kwargs = {"message": message, "using": "real"}
     return {"args": [], "kwargs": kwargs, "sensitive": ["message"]}
 
 

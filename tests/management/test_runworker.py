@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 
-import django
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connections
@@ -24,11 +23,7 @@ from testproject.shop.models import Order
 from tests.support.harness import ProcessHarness
 
 BACKEND = "django_pgqueue.backend.PgQueueBackend"
-IMMEDIATE = (
-    "django.tasks.backends.immediate.ImmediateBackend"
-    if django.VERSION >= (6, 0)
-    else "django_tasks.backends.immediate.ImmediateBackend"
-)
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 
 allow_return = threading.Event()
 

@@ -10,10 +10,10 @@ from io import StringIO
 import pytest
 from django.contrib.auth.models import Permission
 from django.core.management import CommandError, call_command
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from django_pgqueue import chain, get_workflow, group, task
 from django_pgqueue.admin.jobs import workflows as admin_workflows
-from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from testproject import consumer

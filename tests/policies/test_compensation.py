@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring.workflows import get_workflow_progress
 from django_pgqueue.policies.compensation import REFUSE_RETRIES

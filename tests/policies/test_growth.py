@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
+from django.tasks.signals import task_enqueued
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.admin.jobs import actions
-from django_pgqueue.compat import task_enqueued
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.operations import transitions, workflows

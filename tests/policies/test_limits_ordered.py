@@ -9,9 +9,9 @@ import pytest
 from django.contrib.admin.utils import quote
 from django.core.management import call_command
 from django.db.models.functions import Now
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, Limit, Rate, Retry, chain, group, operations, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.health import find_hung_job_problems

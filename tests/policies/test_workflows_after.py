@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, chain, group, operations, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.worker.batches import run_worker

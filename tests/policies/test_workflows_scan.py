@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from django.tasks.signals import task_finished
 
 from django_pgqueue import chain, task
-from django_pgqueue.compat import task_finished
 from django_pgqueue.models import Job
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 

@@ -146,11 +146,10 @@ def test_wheel_contains_exactly_the_package(dist_dir: Path) -> None:
     }
     assert here <= names
     assert "License-Expression: MIT" in text
-    assert "Requires-Python: >=3.11" in text
+    assert "Requires-Python: >=3.15" in text
     requirements = set(text.splitlines())
-    assert {"Requires-Dist: django>=5.2", "Requires-Dist: psycopg<4,>=3.2"} <= requirements
+    assert {"Requires-Dist: django>=6.1", "Requires-Dist: psycopg<4,>=3.3.6"} <= requirements
     assert "Requires-Dist: psycopg[binary]; extra == 'binary'" in requirements
-    assert "Requires-Dist: django-tasks" in text and "python_version < '3.12'" in text
 
 
 def test_sdist_includes_tests_and_no_local_files(dist_dir: Path) -> None:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pickle
 from datetime import UTC, date, datetime, timedelta
 from functools import wraps
-from importlib import import_module
 from itertools import product
 from typing import Any
 from uuid import UUID
 
 import django
+import django.tasks
 import pytest
 from django.db import transaction
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Limit, task
-from django_pgqueue.compat import TASKS_PACKAGE, InvalidTask
 from django_pgqueue.tasks.arguments import build_unique_or_limit_key, get_fixed_texts, may_produce_key
 
 
@@ -161,10 +161,9 @@ def test_key_that_only_names_parameters_is_refused(func: Any, option: str, key: 
         assert getattr(task(func, concurrency=1, **{option: correct}), option) == correct
 
 
-@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0's decorator takes no further options")
 def test_key_is_also_checked_if_declared_with_djangos_decorator() -> None:
     with pytest.raises(InvalidTask, match="the same key"):
-        import_module(TASKS_PACKAGE).task(send.func, unique_key="order")
+        django.tasks.task(send.func, unique_key="order")
 
 
 @task(limit=Limit("tenant", concurrency=1))

@@ -8,25 +8,20 @@ import sys
 from datetime import UTC, date, datetime, timedelta, timezone
 from pathlib import Path
 
-import django
 import pytest
 from django.core.management import call_command
+from django.tasks import TaskResultStatus, task_backends
+from django.tasks import task as djangos_task
+from django.tasks.exceptions import InvalidTask
 
 import django_pgqueue
 from django_pgqueue import Backoff, PgTask, task
-from django_pgqueue.compat import InvalidTask, Task, TaskResultStatus, task_backends
+from django_pgqueue.compat import Task
 from django_pgqueue.models import Job
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
-if django.VERSION >= (6, 0):
-    from django.tasks import task as djangos_task
-
-    DJANGO_BACKENDS = "django.tasks.backends"
-else:
-    from django_tasks import task as djangos_task
-
-    DJANGO_BACKENDS = "django_tasks.backends"
+DJANGO_BACKENDS = "django.tasks.backends"
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKYO = timezone(timedelta(hours=9))
@@ -162,7 +157,7 @@ def test_task_defined_in_main_script_raises(tmp_path: Path) -> None:
     script.write_text(
         "import django; django.setup()\n"
         "from django_pgqueue import task\n"
-        "from django_pgqueue.compat import InvalidTask\n"
+        "from django.tasks.exceptions import InvalidTask\n"
         "def mail(): ...\n"
         "try: task(mail)\n"
         "except InvalidTask as error: print(error)\n"
@@ -255,7 +250,6 @@ def test_celery_method_error_suggests_equivalent(attribute: str, message: str) -
 # Django's decorator and pickling
 
 
-@pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="Django 6.0's @task takes no further options")
 def test_django_decorator_accepts_pgqueue_options() -> None:
     new_task = djangos_task(max_attempts=3, fencing="strict")(nothing)
     assert isinstance(new_task, PgTask)
@@ -270,14 +264,12 @@ def test_django_task_decorator_creates_pgqueue_task_instance() -> None:
     assert new_task.using(unique_key="k", run_after=timedelta(hours=1)).unique_key == "k"
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="tasks can be pickled since Django 6.1")
 def test_task_survives_pickling_with_its_options() -> None:
     changed = add.using(priority=3, run_after=timedelta(hours=1), unique_key="k")
     assert pickle.loads(pickle.dumps(changed)) == changed
     assert copy.deepcopy(changed) == changed
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="tasks can be pickled since Django 6.1")
 @pytest.mark.django_db
 def test_result_survives_pickling() -> None:
     result = add.enqueue(1, 2)
@@ -385,7 +377,6 @@ def test_task_can_be_defined_in_models_of_earlier_installed_app(tmp_path: Path, 
     assert run_python(code, tmp_path, INSTALLED_APPS='["store", *INSTALLED_APPS]') == "2 touch"
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="needs django.tasks")
 def test_django_decorator_works_in_earlier_installed_app(tmp_path: Path) -> None:
     store = tmp_path / "store"
     store.mkdir()

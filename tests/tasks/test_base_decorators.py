@@ -4,24 +4,18 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-import django
 import pytest
+from django.tasks import task as djangos_task
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Backoff, Cron, Limit, Middleware, Rate, task
-from django_pgqueue.compat import InvalidTask, Task
+from django_pgqueue.compat import Task
 from django_pgqueue.tasks import limits, registry, schedules
 from django_pgqueue.tasks.options import TaskOptions
 
-if django.VERSION >= (6, 0):
-    from django.tasks import task as djangos_task
-else:
-    from django_tasks import task as djangos_task
-
 pytestmark = [pytest.mark.essential, pytest.mark.compat]
 
-# Django 6.0's decorator does not pass further options to the backend's task class.
-PASSES_OPTIONS = django.VERSION[:2] != (6, 0)
-DECORATORS = [task, djangos_task] if PASSES_OPTIONS else [task]
+DECORATORS = [task, djangos_task]
 MINUTE = timedelta(minutes=1)
 
 
@@ -93,11 +87,7 @@ def test_both_decorators_treat_each_option_alike(name: str) -> None:
     assert isinstance(declared, Task)
     assert registrations.keys() == REGISTERED_OPTIONS.keys() & {name}
     for value in (VALID_VALUES[name], None, "wrong", ["wrong"], -1000):
-        if PASSES_OPTIONS or name in ("priority", "queue_name", "backend"):
-            assert declare(djangos_task, **{name: value}) == declare(task, **{name: value})
-        else:
-            with pytest.raises(TypeError, match=name):
-                djangos_task(**{name: value})
+        assert declare(djangos_task, **{name: value}) == declare(task, **{name: value})
 
 
 @pytest.mark.parametrize("decorator", DECORATORS)

@@ -4,7 +4,6 @@ import subprocess
 import sys
 from unittest import mock
 
-import django
 import pytest
 from asgiref.sync import async_to_sync
 
@@ -54,7 +53,6 @@ def test_enqueue_calls_the_method_of_djangos_task(method: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="Sentry does not instrument the backport")
 def test_sentry_records_the_same_span_as_for_a_plain_task(harness: ProcessHarness) -> None:
     output = subprocess.check_output(
         [sys.executable, MANAGE, "shell", "--settings=testproject.settings", "-v0", "-c", PRINT_SENTRY_SPANS],

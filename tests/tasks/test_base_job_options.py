@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from django.db import connection
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Backoff, Limit, Rate, operations, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.conf import Options
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.overrides import decode_execution_option_overrides

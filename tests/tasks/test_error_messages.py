@@ -5,9 +5,9 @@ from traceback import format_exception
 from typing import Any
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Cron, chain, group, step, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.exceptions import InvalidPayload
 
 SECRET = "hunter2"

@@ -8,10 +8,10 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Backoff, Limit, Rate, task
 from django_pgqueue.checks import check_queue_configuration
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import limits
 from django_pgqueue.tasks.limits import LimitRule, get_limit_rule

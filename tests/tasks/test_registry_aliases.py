@@ -6,11 +6,11 @@ import sys
 from types import ModuleType
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue_configuration
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import registry
 from tests.worker.batches import run_worker

@@ -11,9 +11,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.exceptions import ValidationError
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Cron, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Schedule
 from django_pgqueue.tasks.schedules import parse_new_schedule, parse_schedule
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Every, Limit, chain, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.policies.schedules import build_schedule_request
 from django_pgqueue.tasks.schedules import _build_schedule_declaration, normalize_schedules

@@ -6,9 +6,9 @@ from functools import wraps
 
 import pytest
 from django.db import transaction
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import task
-from django_pgqueue.compat import InvalidTask
 
 
 @task(max_attempts=3)

@@ -442,7 +442,7 @@ def double(number: int) -> int:
 
 @task()
 def compute_in_a_pool() -> list[int]:
-    # Only forked processes inherit the app registry, and Python 3.14 no longer forks by default.
+    # Only forked processes inherit the app registry, and Python does not fork by default.
     with multiprocessing.Pool(2, initializer=django.setup) as pool:
         return pool.map(double, [1, 2, 3])
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.db.models import F, TextField
@@ -322,7 +322,7 @@ def find_jobs_by_unique_key(key: str) -> list[int]:
     return [job_id for (job_id,) in fetch_all(UNIQUE_KEY_HOLDERS_SQL, params, get_queue_database())]
 
 
-TimeSpan: TypeAlias = tuple[datetime, datetime]
+type TimeSpan = tuple[datetime, datetime]
 # The chart draws only the latest attempts. The list below it includes earlier ones.
 MAX_DRAWN_ATTEMPTS = 12
 LANE_PIXELS = 40

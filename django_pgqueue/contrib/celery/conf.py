@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 
-from ...compat import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 from ...conf import backend_aliases
 from ...tasks.registry import discover_tasks
 from . import internals
@@ -79,7 +79,7 @@ def parse_limit(name: str, value: Any) -> float | None:
     """
     try:
         number = float(value or 0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = nan
     if not 0 <= number < inf:
         raise ImproperlyConfigured(f"Celery's {name} must be a positive number or None, got {value!r}.")

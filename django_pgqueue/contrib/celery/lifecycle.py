@@ -18,7 +18,6 @@ from celery import signals as celery_signals
 from celery.app.log import TaskFormatter
 
 from ... import signals
-from ...compat import TASKS_PACKAGE
 from ...log import JobLogFilter, get_console_log_levels, log_extra, logger
 from . import internals
 from .checks import find_unsupported_options
@@ -120,7 +119,7 @@ def _set_up_logging(app: Any) -> None:
         console.setFormatter(ConsoleFormatter(app))
         celery_logger.addHandler(console)
         celery_logger.setLevel(celery_logger.level or level)
-    logging.getLogger(TASKS_PACKAGE).addFilter(_is_about_native_task)
+    logging.getLogger("django.tasks").addFilter(_is_about_native_task)
 
 
 class ConsoleFormatter(logging.Formatter):

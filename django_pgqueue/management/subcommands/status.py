@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from shutil import get_terminal_size
-from typing import Any, TypeAlias
+from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.color import Style, no_style
@@ -47,7 +47,7 @@ _SEVERITY_ORDER = (
     QueueHealth.UNKNOWN,
     QueueHealth.IDLE,
 )
-_Status: TypeAlias = tuple[Overview, list[ReclaimedJob]]
+type _Status = tuple[Overview, list[ReclaimedJob]]
 
 
 class Command(BasePgQueueCommand):

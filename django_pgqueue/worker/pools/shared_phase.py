@@ -76,7 +76,7 @@ def create_file() -> IO[bytes]:
     file: IO[bytes]
     try:
         file = open(os.memfd_create("pgqueue-phase"), "r+b", buffering=0)  # noqa: SIM115
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
     file.write(b"\0")
     return file

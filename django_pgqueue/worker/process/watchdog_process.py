@@ -146,7 +146,7 @@ def disable_core_dump(pid: int) -> None:
         import resource  # Imported here because it is rarely needed.
 
         resource.prlimit(pid, resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         return
 
 

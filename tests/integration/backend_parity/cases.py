@@ -7,10 +7,11 @@ from datetime import timedelta
 
 import pytest
 from django.db import transaction
+from django.tasks import task_backends
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import InvalidPayload
-from django_pgqueue.compat import InvalidTask, task_backends
 
 from . import tasks
 from .registry import DONE, FAILED, case, errors, reload_result

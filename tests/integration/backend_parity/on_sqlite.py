@@ -8,8 +8,7 @@ import traceback
 import django
 from django.core.management import call_command
 from django.db import connection, transaction
-
-from django_pgqueue.compat import task_backends
+from django.tasks import task_backends
 
 
 def main() -> int:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import pytest
+from django.tasks import TaskResultStatus, task_backends
 
-from django_pgqueue.compat import TaskResult, TaskResultStatus, task_backends
+from django_pgqueue.compat import TaskResult
 
 # Each case receives its function name, which identifies its database records.
 Case = Callable[[str], Iterator[None]]

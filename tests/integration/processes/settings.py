@@ -9,8 +9,6 @@ import json
 import os
 from datetime import timedelta
 
-import django
-
 from django_pgqueue import Backoff
 from testproject.settings import *  # noqa: F403
 from testproject.settings import DATABASES, TASKS
@@ -19,7 +17,6 @@ OVERRIDES = json.loads(os.environ.get("PROCESS_SETTINGS", "{}"))
 
 INSTALLED_APPS = [
     "django.contrib.contenttypes",
-    *(["django_tasks"] if django.VERSION < (6, 0) else []),
     "django_pgqueue",
     "tests.integration.processes.app.ProcessesConfig",
 ]

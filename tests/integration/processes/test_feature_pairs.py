@@ -16,10 +16,10 @@ import pytest
 from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import Limit, Rate, chain, group, operations
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from tests.support.harness import ProcessHarness, Row
 

@@ -3,8 +3,8 @@
 import time
 
 import pytest
+from django.tasks import task_backends
 
-from django_pgqueue.compat import task_backends
 from tests.integration.processes import tasks
 from tests.support.harness import LEASE, ProcessHarness, Worker, is_alive
 

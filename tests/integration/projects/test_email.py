@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mail.backends import HAS_MAILERS, LOCMEM
+from tests.mail.backends import LOCMEM
 from tests.mail.smtp_server import MailServer
 
 from .project import Project
@@ -49,13 +49,13 @@ TESTS = """
 """
 
 
-@pytest.fixture
-def server(project: Project) -> Iterator[MailServer]:
+@pytest.fixture(params=["MAILERS", "EMAIL_BACKEND"])
+def server(request: pytest.FixtureRequest, project: Project) -> Iterator[MailServer]:
     """Make the project queue its email, and deliver it to a real server."""
     server = MailServer()
     server.start()
     project.append("mysite/tasks.py", TASKS)
-    if HAS_MAILERS:
+    if request.param == "MAILERS":
         source = f"""
             MAILERS = {{
                 "default": {{"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {{"using": "smtp"}}}},
@@ -65,6 +65,7 @@ def server(project: Project) -> Iterator[MailServer]:
         """
     else:
         source = f"""
+            del MAILERS
             EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = "django_pgqueue.mail.EmailBackend", "127.0.0.1", {server.port}
             options = {{**TASKS["default"]["OPTIONS"], "EMAIL_DELIVERY_BACKEND": "{LOCMEM}"}}
             QUEUED_IN_MEMORY = {{

@@ -2,10 +2,7 @@
 
 import re
 
-import django
 import pytest
-
-from django_pgqueue.compat import TASKS_PACKAGE
 
 from .project import Project
 
@@ -123,24 +120,14 @@ def test_output_is_unchanged_if_the_project_handles_the_queues_logger(project: P
 REPORTING = """
     from django.core.mail.backends.base import BaseEmailBackend
 
-    from django_pgqueue.compat import task_finished
-
 
     class Outbox(BaseEmailBackend):
         def send_messages(self, messages):
             print("A report was mailed.")
-
-
-    task_finished.connect(lambda **kwargs: None, weak=False)  # Django 5.2 logs only if there is a receiver.
 """
 MAIL_SETTINGS = """
-    import django
-
-    ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
-    if "MAILERS" in globals():
-        MAILERS = {"default": {"BACKEND": "mysite.tasks.Outbox"}}
-    else:
-        EMAIL_BACKEND = "mysite.tasks.Outbox"
+    ADMINS = ["anna@example.com"]
+    MAILERS = {"default": {"BACKEND": "mysite.tasks.Outbox"}}
 """
 OWN_HANDLER = {
     "version": 1,
@@ -151,7 +138,7 @@ OWN_HANDLER = {
 
 @pytest.mark.compat
 @pytest.mark.parametrize(
-    ("debug", "own_logger"), [(True, None), (False, None), (True, "shop"), (True, TASKS_PACKAGE)]
+    ("debug", "own_logger"), [(True, None), (False, None), (True, "shop"), (True, "django.tasks")]
 )
 def test_job_is_logged_once_unless_the_project_asks_for_djangos_records(
     project: Project, pool: str, debug: bool, own_logger: str | None
@@ -175,8 +162,8 @@ def test_job_is_logged_once_unless_the_project_asks_for_djangos_records(
 
     output = project.manage("runworker", "--batch", f"--pool={pool}", "--concurrency=1")
 
-    is_requested = own_logger == TASKS_PACKAGE
+    is_requested = own_logger == "django.tasks"
     assert output.count("Task id=") == 4 * is_requested, output
     assert output.count("Traceback (most recent call last)") == 1 + is_requested, output
     assert output.count("(mysite.tasks.succeed): done") == debug
-    assert output.count("A report was mailed.") == (django.VERSION >= (6, 0) and not debug)
+    assert output.count("A report was mailed.") == (not debug)

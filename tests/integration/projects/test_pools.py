@@ -30,7 +30,7 @@ RECEIVERS = """
     from django.db import connection
 
     from django_pgqueue import signals
-    from django_pgqueue.compat import task_finished, task_started
+    from django.tasks.signals import task_finished, task_started
     from mysite.notes import note
 
     def record_start(task_result, **kwargs):

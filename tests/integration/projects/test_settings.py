@@ -1,6 +1,5 @@
 """The queue works in projects whose settings differ from those of the test project."""
 
-import sys
 from importlib.util import find_spec
 
 import pytest
@@ -337,7 +336,6 @@ PGSCHEMAS_TASKS = """
 
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="django-pgschemas is installed only with Django 5.2")
 def test_backend_that_remembers_its_search_path_uses_it_in_every_job(project: Project, pool: str) -> None:
     project.append("mysite/tasks.py", PGSCHEMAS_TASKS)
     project.manage("migrate")

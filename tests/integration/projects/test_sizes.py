@@ -15,7 +15,7 @@ TASKS = """
     from django.core.mail import EmailMessage
 
     from django_pgqueue import InvalidPayload, group
-    from django_pgqueue.compat import InvalidTask
+    from django.tasks.exceptions import InvalidTask
     from django_pgqueue.mail import EmailBackend
 
     TEXT = "x" * 500_000

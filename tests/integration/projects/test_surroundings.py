@@ -64,7 +64,7 @@ SURROUNDINGS = """
     from django.urls import reverse
     from django.utils import timezone, translation
 
-    from django_pgqueue.compat import task_backends
+    from django.tasks import task_backends
 
     from_startup = contextvars.ContextVar("from_startup", default=None)
     from_process_init = contextvars.ContextVar("from_process_init", default=None)
@@ -134,7 +134,7 @@ MANAGE = """
 NATIVE_TASKS = """
     from django.dispatch import receiver
 
-    from django_pgqueue.compat import task_finished
+    from django.tasks.signals import task_finished
 
     from . import surroundings
 

@@ -9,12 +9,12 @@ from unittest import mock
 from zlib import crc32
 
 import pytest
+from django.tasks import TaskResultStatus
 from django.test import override_settings
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from django_pgqueue import JobContext, group, task
-from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.models import Prerequisite
 from django_pgqueue.monitoring import workflows
 from django_pgqueue.tasks.workflows import Part, Step, Workflow

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 from django.db import IntegrityError, connection, transaction
+from django.tasks.signals import task_enqueued
 
 from django_pgqueue import operations, task
-from django_pgqueue.compat import task_enqueued
 from django_pgqueue.constants import State
 from django_pgqueue.jobs import bulk, claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize

@@ -7,9 +7,9 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, transaction
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, LeaseLost, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.exceptions import CrossDatabaseWrite
 from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until

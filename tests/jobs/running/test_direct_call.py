@@ -1,9 +1,9 @@
 """Mocking a task, and running its function without a job."""
 
 from dataclasses import FrozenInstanceError
-from importlib import import_module
 from unittest import mock
 
+import django.tasks
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
@@ -12,7 +12,6 @@ from django.db import transaction
 from django.template import Context, Template
 
 from django_pgqueue import JobContext, task
-from django_pgqueue.compat import TASKS_PACKAGE
 from django_pgqueue.models import Job
 
 pytestmark = [pytest.mark.essential, pytest.mark.compat]
@@ -22,7 +21,7 @@ pytestmark = [pytest.mark.essential, pytest.mark.compat]
 def send(order_id): ...
 
 
-@import_module(TASKS_PACKAGE).task
+@django.tasks.task
 def django_send(order_id): ...
 
 

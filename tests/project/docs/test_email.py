@@ -2,7 +2,6 @@
 
 import re
 
-import django
 import pytest
 from django.core import mail
 from django.test import override_settings
@@ -14,11 +13,9 @@ from .blocks import ROOT
 
 IN_MEMORY = "django.core.mail.backends.locmem.EmailBackend"
 
-needs_mailers = pytest.mark.skipif(django.VERSION < (6, 1), reason="needs MAILERS")
-
 
 def load_example(name: str):
-    """Run the block that assigns `name`, which the page skips on older versions of Django, and return the value."""
+    """Run the block that assigns `name`, and return the value."""
     blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/topics/email.md").read_text())
     [source] = [block for block in blocks if f"\n{name} = " in block]
     names: dict = {}
@@ -33,20 +30,22 @@ def assert_message_is_delivered_by_job() -> None:
     assert mail.outbox[0].subject == "Hello"
 
 
-@pytest.mark.skipif(django.VERSION >= (6, 1), reason="the test project uses MAILERS")
-def test_email_examples_enqueue_and_deliver(open_page, settings) -> None:
+def test_email_examples_enqueue(open_page) -> None:
     with open_page("docs/topics/email.md") as page:
         page.run()
         assert Job.objects.get().queue == "default"
-        Job.objects.all().delete()
-        options = {"EMAIL_DELIVERY_BACKEND": IN_MEMORY, "EMAIL_QUEUE": "emails"}
-        with override_settings(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}}):
-            assert_message_is_delivered_by_job()
-        assert Job.objects.get().queue == "emails"
 
 
 @pytest.mark.compat
-@needs_mailers
+def test_email_backend_example_enqueues_and_delivers(db: None, settings, without_mailers: None) -> None:
+    options = {"EMAIL_DELIVERY_BACKEND": IN_MEMORY, "EMAIL_QUEUE": "emails"}
+    tasks = {"default": {**settings.TASKS["default"], "QUEUES": [], "OPTIONS": options}}
+    with override_settings(EMAIL_BACKEND=load_example("EMAIL_BACKEND"), TASKS=tasks):
+        assert_message_is_delivered_by_job()
+    assert Job.objects.get().queue == "emails"
+
+
+@pytest.mark.compat
 def test_mailers_example_enqueues(db: None) -> None:
     with override_settings(MAILERS=load_example("MAILERS")):
         mail.send_mail("Hi", "", None, ["ada@example.com"])
@@ -54,7 +53,6 @@ def test_mailers_example_enqueues(db: None) -> None:
 
 
 @pytest.mark.compat
-@needs_mailers
 def test_decorator_example_delivers_to_outbox_through_queue(db: None) -> None:
     with load_example("queued_email"):
         assert_message_is_delivered_by_job()

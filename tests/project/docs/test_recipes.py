@@ -8,7 +8,6 @@ from email import message_from_bytes, policy
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, call, patch
 
-import django
 import pytest
 from django.contrib.auth.models import AnonymousUser, User
 from django.db import transaction
@@ -24,11 +23,10 @@ PAGE = (Path(__file__).parents[3] / "docs/recipes/failure-email.md").read_text()
 SETTINGS, RECEIVERS, APPS = re.findall(r"^```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE)
 SIGNAL_SETTINGS = SETTINGS.replace('["console", "mail"]', '["console"]')
 BASE_SETTINGS = """
-import django
 from tests.integration.processes.settings import *
 
 INSTALLED_APPS = [*INSTALLED_APPS, "shop"]
-ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
+ADMINS = ["anna@example.com"]
 """
 
 
@@ -77,7 +75,7 @@ def test_permanent_failure_sends_one_email_with_traceback(
 
 
 def test_failure_email_settings_pass_checks(open_page, settings) -> None:
-    settings.ADMINS = ["anna@example.com"] if django.VERSION >= (6, 0) else [("Anna", "anna@example.com")]
+    settings.ADMINS = ["anna@example.com"]
     with open_page("docs/recipes/failure-email.md") as page:
         assert job_failed.disconnect(page.run().report_failure)
 

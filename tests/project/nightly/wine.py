@@ -1,7 +1,7 @@
 """Run `tests/windows/cases.py` with CPython for Windows under Wine, against a PostgreSQL server on Linux.
 
-Run `python -m tests.project.nightly.wine [PYTEST_OPTION ...]`, with `wine` and `micromamba` on the PATH. The tests use
-the current Python version, and the exit code is pytest's. Wine is slow under load, so run it alone.
+Run `python -m tests.project.nightly.wine [PYTEST_OPTION ...]`, with `wine` and `micromamba` on the PATH. The exit
+code is pytest's. Wine is slow under load, so run it alone.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from testproject import embedded
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 1200
+PYTHON = "3.14"  # The newest that conda-forge offers for Windows. The workflow's Windows job uses 3.15.
 # pip evaluates environment markers for this machine, so it would omit colorama and tzdata.
 REQUIREMENTS = "aiosmtpd colorama pytest-django pytest-timeout tzdata"
 MIGRATE = "-m django migrate -v0 --settings tests.windows.settings"
@@ -41,10 +42,10 @@ def main() -> None:
 
 def install_python(prefix: Path) -> Path:
     """Install CPython for Windows, this package and the tests' requirements. Return the path of python.exe."""
-    version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    create = f"micromamba create -q -y --platform win-64 -c conda-forge --override-channels python={version}"
+    create = f"micromamba create -q -y --platform win-64 -c conda-forge --override-channels python={PYTHON}"
     subprocess.run([*create.split(), "--prefix", prefix], check=True)
-    install = f"-m pip install -q --platform win_amd64 --only-binary :all: {REQUIREMENTS}"
+    target = f"--platform win_amd64 --python-version {PYTHON} --ignore-requires-python --only-binary :all:"
+    install = f"-m pip install -q {target} {REQUIREMENTS}"
     package = f"{ROOT}[binary,celery,metrics,otel]"
     subprocess.run(
         [sys.executable, *install.split(), package, "--target", prefix / "Lib/site-packages"], check=True

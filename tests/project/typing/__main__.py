@@ -21,7 +21,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 USES = Path(__file__).with_name("uses.py")
 # The packages to link into the environment that has no django-stubs.
-WITHOUT_STUBS = ("django", "django_tasks", "asgiref", "psycopg", "typing_extensions.py")
+WITHOUT_STUBS = ("django", "asgiref", "psycopg", "typing_extensions.py")
 _ERROR = re.compile(r"^\s*(\S+?):(\d+):.*\berror\b", re.MULTILINE)
 
 

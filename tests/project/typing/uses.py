@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar, assert_type
+from typing import assert_type
 
 from django_pgqueue import (
     Backoff,
@@ -22,7 +22,6 @@ from django_pgqueue import (
     task,
 )
 
-R = TypeVar("R")
 HOUR = timedelta(hours=1)
 
 
@@ -79,7 +78,7 @@ async def download(url: str) -> bytes:
     return url.encode()
 
 
-def value_of(task: PgTask[..., R], job_id: str) -> R:
+def value_of[R](task: PgTask[..., R], job_id: str) -> R:
     return task.get_result(job_id).return_value
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
+from django.tasks import TaskResultStatus, task_backends
 
 from django_pgqueue import JobContext, Snooze, task
-from django_pgqueue.compat import TaskResultStatus, task_backends
 
 CALLS: list[object] = []
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
+from django.tasks import TaskResultStatus
+from django.tasks.signals import task_finished
 
 from django_pgqueue import JobContext, Snooze, chain, group, step, task
-from django_pgqueue.compat import TaskResultStatus, task_finished
 
 from .tasks import RUNS, run
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
+from django.tasks import TaskResultStatus
 
 from django_pgqueue import Backoff, JobContext, task
-from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.db.sessions import ConnectionTracker
 from django_pgqueue.worker.attempt.connections import ConnectionCleaner
 from testproject.shop.models import Order

@@ -4,8 +4,8 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from django.tasks.signals import task_finished
 
-from django_pgqueue.compat import task_finished
 from django_pgqueue.testing import run_jobs
 from tests.support.harness import ProcessHarness
 from tests.worker import hostile

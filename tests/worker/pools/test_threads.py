@@ -47,7 +47,7 @@ def test_consecutive_failures_do_not_keep_each_other_alive(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, is_async: bool
 ) -> None:
     """A traceback leads to the slot's frames, which refer to the outcome of the slot's previous job."""
-    for name in ("django_pgqueue", "django.tasks", "django_tasks"):  # Captured records would keep the errors.
+    for name in ("django_pgqueue", "django.tasks"):  # Captured records would keep the errors.
         caplog.set_level(logging.CRITICAL, logger=name)
     harness = make_harness(1)
     harness.max_attempts = 1  # The slot remembers only such jobs.

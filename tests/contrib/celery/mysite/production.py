@@ -1,9 +1,9 @@
 """Native tasks and receivers, which note every piece of work under "production"."""
 
 from django.dispatch import receiver
+from django.tasks.signals import task_finished
 
 from django_pgqueue import task
-from django_pgqueue.compat import task_finished
 from django_pgqueue.signals import job_failed
 
 from .notes import note, wait_at_gate

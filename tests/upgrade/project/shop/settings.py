@@ -4,7 +4,6 @@ import os
 from datetime import timedelta
 from pathlib import Path
 
-import django
 import environ
 
 import django_pgqueue
@@ -28,7 +27,6 @@ INSTALLED_APPS = [
     "django.contrib.contenttypes",
     "django.contrib.sessions",
     "django.contrib.messages",
-    *(["django_tasks"] if django.VERSION < (6, 0) else []),
     "django_celery_results",
     "django_pgqueue",
     "django_pgqueue.contrib.celery",
@@ -61,14 +59,10 @@ TASKS = {
     },
 }
 
-if django.VERSION >= (6, 1):
-    MAILERS = {
-        "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "delivery"}},
-        "delivery": {"BACKEND": "shop.mail.RecordingBackend"},
-    }
-else:
-    EMAIL_BACKEND = "django_pgqueue.mail.EmailBackend"
-    TASKS["default"]["OPTIONS"]["EMAIL_DELIVERY_BACKEND"] = "shop.mail.RecordingBackend"
+MAILERS = {
+    "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "delivery"}},
+    "delivery": {"BACKEND": "shop.mail.RecordingBackend"},
+}
 
 CELERY_BROKER_TRANSPORT = "django_pgqueue.contrib.celery:Transport"
 CELERY_BROKER_URL = "pgqueue://"

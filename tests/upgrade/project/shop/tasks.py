@@ -3,19 +3,14 @@
 import time
 from datetime import timedelta
 
-import django
 from asgiref.sync import sync_to_async
 from celery import shared_task
 from django.db import connection
+from django.tasks import task as django_task
 
 from django_pgqueue import Backoff, Cron, DoNotRetry, JobTimeout, Limit, Rate, operations, task
 
 from .models import Record, record
-
-if django.VERSION >= (6, 0):
-    from django.tasks import task as django_task
-else:
-    from django_tasks import task as django_task
 
 DAY = timedelta(days=1)
 AFTER_A_DAY = Backoff(base=DAY, cap=DAY)
