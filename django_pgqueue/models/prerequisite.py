@@ -54,6 +54,8 @@ class Prerequisite(models.Model):
 
 def forget_done_jobs(jobs: models.QuerySet[Any], *, using: str) -> None:
     """Keep the deletion of the done ones among `jobs` from counting as a failure where no result is needed."""
+    if jobs.query.where.contains_over_clause:  # A further filter would change what a window function ranks.
+        jobs = jobs.model._base_manager.filter(pk__in=jobs.values("pk"))
     done = jobs.filter(state=State.DONE, has_dependents=True).order_by()
     is_unneeded = models.Q(position__lt=RETURNED_BY_POSITION) | models.Q(position__lt=0, allow_failure=True)
     unneeded = Prerequisite.objects.using(using).filter(is_unneeded).exclude(position=RETURNED_BY_POSITION)

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
+from django.db.models import Case, When, Window
+from django.db.models.functions import RowNumber
 from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
@@ -102,8 +104,22 @@ def fan_out(*names: str) -> Any:
     return group(work.s(name) for name in names).then(work.s("last"), run_anyway=True)
 
 
+def delete_by_rank(jobs) -> None:
+    """Delete the same jobs through a window function, whose ranks any further filter would change."""
+    ranked = Job.objects.annotate(
+        rank=Window(RowNumber(), order_by=Case(When(state="done", then=1), default=0))
+    )
+    ranked.filter(rank__gt=Job.objects.count() - jobs.count()).delete()
+
+
 @pytest.mark.parametrize(
-    "delete", [operations.delete, lambda jobs: jobs.delete(), lambda jobs: [job.delete() for job in jobs]]
+    "delete",
+    [
+        operations.delete,
+        lambda jobs: jobs.delete(),
+        lambda jobs: [job.delete() for job in jobs],
+        delete_by_rank,
+    ],
 )
 def test_deleting_done_jobs_is_no_failure(delete) -> None:
     later = work.using(run_after=timedelta(hours=1)).s("later")
