@@ -63,6 +63,16 @@ def test_stored_email_is_delivered(task):
     assert {name: getattr(message, name) for name in expected} == expected
 
 
+def test_stored_email_with_subtypes_that_django_no_longer_takes_is_delivered():
+    attributes = '{"mixed_subtype": "related", "alternative_subtype": "related"}'
+    new_job(
+        task="django_pgqueue.mail.send_email", payload=build_payload({**STORED, "attributes": attributes})
+    )
+    run_jobs()
+    (message,) = mail.outbox
+    assert {name: getattr(message, name) for name in PARTS} == PARTS
+
+
 def test_stored_paths_and_mime_parts_are_read():
     attachments = [
         [{"path": "a.txt"}, "A", "text/plain"],
