@@ -126,7 +126,7 @@ class ModelObjectReference:
 
 
 type JobHistoryMessageValue = (
-    "str | int | datetime | ModelObjectReference | JobHistoryMessage | tuple[JobHistoryMessage, ...]"
+    str | int | datetime | ModelObjectReference | JobHistoryMessage | tuple[JobHistoryMessage, ...]
 )
 
 

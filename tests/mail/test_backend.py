@@ -5,7 +5,6 @@ import warnings
 from datetime import UTC, datetime
 from email.message import MIMEPart
 from email.mime.application import MIMEApplication
-from email.mime.image import MIMEImage
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 from django.utils import translation
 
-from django_pgqueue.checks import check_queue_configuration
+from django_pgqueue.checks import check_production_settings, check_queue_configuration
 from django_pgqueue.exceptions import InvalidPayload
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
@@ -45,9 +44,6 @@ def build_inline_image() -> Any:
     part = MIMEPart()
     part.set_content(BINARY, maintype="image", subtype="png", disposition="inline", cid="<logo>")
     return part
-    image = MIMEImage(BINARY, "png")
-    image["Content-ID"] = "<logo>"
-    return image
 
 
 def describe(envelope: Any, message: Any) -> Any:
@@ -367,8 +363,18 @@ def test_deployment_check_warns_about_a_development_backend(configure: Any, name
     configure(f"django.core.mail.backends.{name}.EmailBackend")
     (warning,) = get_deployment_warnings()
     assert name in warning.msg and not warning.is_serious()
-    assert ("MAILERS['real']") in warning.hint
+    assert "MAILERS['real']" in warning.hint
     assert warning not in checks.run_checks()
+
+
+def test_deployment_check_names_the_option_without_mailers(settings: Any, without_mailers: None) -> None:
+    options = {"EMAIL_DELIVERY_BACKEND": "django.core.mail.backends.console.EmailBackend"}
+    with override_settings(
+        EMAIL_BACKEND=QUEUED, TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    ):
+        messages = check_production_settings()
+    (warning,) = (each for each in messages if each.id == "django_pgqueue.W025")
+    assert "EMAIL_DELIVERY_BACKEND" in warning.hint
 
 
 @pytest.mark.parametrize("backend", [SMTP, "anymail.backends.mailgun.EmailBackend", "missing.Backend"])

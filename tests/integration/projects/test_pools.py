@@ -3,7 +3,6 @@
 import json
 import re
 import signal
-import sys
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -344,24 +343,22 @@ def replace_in_file(site: Project, path: str, old: str, new: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 15), reason="django-configurations 2.5 needs load_module()")
 def test_children_start_under_django_configurations(site: Project) -> None:
+    """The import hook is a stand-in, because that of django-configurations 2.5 needs the removed `load_module()`."""
+    (site.folder / "configurations").mkdir()
+    site.append("configurations/__init__.py", "")
     site.append(
-        "mysite/settings.py",
-        """
-        from configurations import Configuration
-
-        globals().pop("MAILERS", None)  # Configuration defines the EMAIL_* settings, which conflict with MAILERS.
-        Production = type("Production", (Configuration,), {"GREETING": "hello"})
-        for name in [name for name in globals() if name.isupper()]:
-            setattr(Production, name, globals()[name])
-        """,
+        "configurations/importer.py", "installed = []\ndef install():\n    installed.append('hello')\n"
+    )
+    site.append(
+        "mysite/settings.py", "from configurations.importer import installed\nGREETING = installed[0]\n"
     )
     replace_in_file(
         site,
         "manage.py",
         "from django.core.management import",
-        "os.environ['DJANGO_CONFIGURATION'] = 'Production'; from configurations.management import",
+        "os.environ['DJANGO_CONFIGURATION'] = 'Production'; from configurations.importer import install; install();"
+        " from django.core.management import",
     )
     assert run_tasks(site, ["read_environment"], "--pool", "processes") == ["hello"]
 
