@@ -13,9 +13,9 @@ TASKS = """
     from itertools import count
 
     from django.core.mail import EmailMessage
+    from django.tasks.exceptions import InvalidTask
 
     from django_pgqueue import InvalidPayload, group
-    from django.tasks.exceptions import InvalidTask
     from django_pgqueue.mail import EmailBackend
 
     TEXT = "x" * 500_000
@@ -32,7 +32,7 @@ TASKS = """
         raise AssertionError("accepted")
 
     def send(*messages):
-        return EmailBackend().send_messages(messages)
+        return EmailBackend(using="default").send_messages(messages)
 
     def build_email(**options):
         return EmailMessage(to=["ada@example.com"], **options)
@@ -106,7 +106,7 @@ def test_results_with_shared_references_fail_the_job(site: Project) -> None:
     [
         "group, map(take.s, count())",
         "take.using(unique_key='{value}').enqueue_many, count()",
-        "EmailBackend().send_messages, (EmailMessage() for _ in count())",
+        "EmailBackend(using='default').send_messages, (EmailMessage() for _ in count())",
     ],
 )
 def test_endless_generator_is_refused(site: Project, call: str) -> None:
