@@ -72,10 +72,8 @@ class _Delivery:
         """Send the message, and record the outcome in the log. Errors are kept for `build_failure()`."""
         try:
             message = decode_message(stored)
-            for name in (
-                "mixed_subtype",
-                "alternative_subtype",
-            ):  # Django 5.2 took these, but Django 6 refuses them.
+            # An email that Django 5.2 has enqueued can have these attributes, which Django 6 refuses.
+            for name in ("mixed_subtype", "alternative_subtype"):
                 vars(message).pop(name, None)
             self._recipients = _split_addresses(message.recipients())
             if self._is_settled():
