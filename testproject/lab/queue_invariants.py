@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django_pgqueue.constants import MAX_WORKER_IDS, RETRIED_AS_NEW_JOB
+from django_pgqueue.constants import MAX_WORKER_IDS, ORDERED, RETRIED_AS_NEW_JOB
 from django_pgqueue.db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from django_pgqueue.policies.limits import KEYS_WITH_CAPACITY
 from django_pgqueue.policies.queues import IS_PAUSED
@@ -43,11 +43,13 @@ _NOT_PAUSED = f"""NOT EXISTS (
 # enqueued, or first became due, after the change. The run_after of a released job is ignored, because
 # releasing resets it while the job stays active. Unblocking also sets run_after, so one second is allowed for a
 # change that was waiting for the limit's row lock at that moment.
-OVER_LIMIT = """
+OVER_LIMIT = f"""
             SELECT max(j.id) AS id FROM django_pgqueue_job AS j
             JOIN django_pgqueue_limitstate AS l ON l.key = j.limit_key
             WHERE j.state IN ('ready', 'running')
-            GROUP BY l.key HAVING count(*) > COALESCE(l.concurrency_override, l.concurrency)
+            GROUP BY l.key
+            HAVING count(*) > CASE l.concurrency WHEN {ORDERED} THEN LEAST(l.concurrency_override, 1)
+                                                 ELSE COALESCE(l.concurrency_override, l.concurrency) END
                 AND max(GREATEST(j.enqueued_at, CASE WHEN j.run_after > j.started_at THEN NULL
                                                     ELSE j.run_after - interval '1 second' END))
                     > GREATEST(l.rule_changed_at, l.set_at)"""

@@ -11,7 +11,7 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
-from django_pgqueue.constants import RETRY_DELAY
+from django_pgqueue.constants import ORDERED, RETRY_DELAY
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
@@ -177,6 +177,7 @@ VIOLATIONS: list[tuple[str, Callable[[], int | tuple[int, ...]]]] = [
     ("blocked-has-reason", lambda: update_job(new_job(), "state = 'blocked'")),
     ("within-limit", create_active_limited_jobs),
     ("within-limit", lambda: create_active_limited_jobs(5, concurrency_override=1, set_at=LONG_AGO)),
+    ("within-limit", lambda: create_active_limited_jobs(ORDERED)),
     ("no-stalled-limit", create_old_blocked_job),
     ("no-stalled-limit", lambda: create_old_blocked_job(concurrency=1)),
     ("no-stalled-limit", lambda: create_old_blocked_job(rate=0.005, burst=1.0)),
@@ -257,6 +258,12 @@ def test_normal_operations_violate_no_invariant():
     assert {job.state for job in Job.objects.all()} == {
         "scheduled", "blocked", "ready", "running", "done", "failed", "cancelled",
     }  # fmt: skip
+    assert find_violations() == {}
+
+
+def test_ordered_key_may_have_one_active_job():
+    LimitState.objects.create(key="k", concurrency=ORDERED, rule_changed_at=LONG_AGO)
+    new_job(limit_key="k")
     assert find_violations() == {}
 
 
