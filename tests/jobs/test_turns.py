@@ -13,6 +13,7 @@ from django.db.models.functions import Now
 from django_pgqueue import task
 from django_pgqueue.constants import MAX_GENERATION
 from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize, claim
+from django_pgqueue.models import Job
 from django_pgqueue.policies import queues
 from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.loop import claimer, turns
@@ -126,11 +127,13 @@ def test_small_tenant_does_not_wait_for_backlogs_on_a_busy_worker(condition, pre
     for tenant in "ab" * 15:
         import_orders.enqueue(tenant)
         if condition == "other jobs":
-            other.enqueue_many([(), ()])
-    import_orders.enqueue("small")
+            other.enqueue_many([()] * (2 if prefetch == "0" else 30))  # More in all than is prefetched.
+    small = import_orders.enqueue("small")
     run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", prefetch)
     assert len(started) == 31
-    assert started.index("small") <= 3
+    # Turns decide which jobs a claim takes. The jobs of one claim start in ID order.
+    imports = Job.objects.filter(task=import_orders.module_path)
+    assert imports.filter(last_attempted_at__lt=imports.get(pk=small.id).last_attempted_at).count() <= 3
 
 
 @pytest.fixture
