@@ -131,6 +131,7 @@ def test_small_tenant_does_not_wait_for_backlogs_on_a_busy_worker(condition, pre
     small = import_orders.enqueue("small")
     run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", prefetch)
     assert len(started) == 31
+    assert prefetch != "0" or started.index("small") <= 3
     # Turns decide which jobs a claim takes. The jobs of one claim start in ID order.
     imports = Job.objects.filter(task=import_orders.module_path)
     assert imports.filter(last_attempted_at__lt=imports.get(pk=small.id).last_attempted_at).count() <= 3
