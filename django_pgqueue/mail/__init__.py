@@ -89,7 +89,10 @@ class EmailBackend(BaseEmailBackend):
 
     Example::
 
-        EMAIL_BACKEND = "django_pgqueue.mail.EmailBackend"
+        MAILERS = {
+            "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "smtp"}},
+            "smtp": {"OPTIONS": {"host": "smtp.example.com"}},
+        }
     """
 
     def __init__(
