@@ -1,10 +1,9 @@
 """Index the line of each ordered key, the ready jobs that take turns, and the jobs of each workflow."""
 
-from django.contrib.postgres.operations import AddIndexConcurrently
 from django.db import migrations, models
 from django.db.models.lookups import IsNull
 
-from django_pgqueue.migrations._operations import PostgresSQL
+from django_pgqueue.migrations._operations import AddIndexOnline
 from django_pgqueue.models.querysets import Negated
 
 
@@ -13,10 +12,8 @@ class Migration(migrations.Migration):
 
     dependencies = [("django_pgqueue", "0007_workflow_id")]
 
-    # An interrupted run leaves indexes behind, of which the last is invalid.
     operations = [
-        PostgresSQL("DROP INDEX CONCURRENTLY IF EXISTS pgqueue_job_ordered", ""),
-        AddIndexConcurrently(
+        AddIndexOnline(
             model_name="job",
             index=models.Index(
                 models.F("limit_key"),
@@ -29,8 +26,7 @@ class Migration(migrations.Migration):
                 name="pgqueue_job_ordered",
             ),
         ),
-        PostgresSQL("DROP INDEX CONCURRENTLY IF EXISTS pgqueue_job_turns", ""),
-        AddIndexConcurrently(
+        AddIndexOnline(
             model_name="job",
             index=models.Index(
                 condition=models.Q(IsNull(models.Case(models.When(state="ready", then="limit_key")), False)),
@@ -38,8 +34,7 @@ class Migration(migrations.Migration):
                 name="pgqueue_job_turns",
             ),
         ),
-        PostgresSQL("DROP INDEX CONCURRENTLY IF EXISTS pgqueue_job_workflow", ""),
-        AddIndexConcurrently(
+        AddIndexOnline(
             model_name="job",
             index=models.Index(
                 condition=models.Q(("workflow_id__isnull", False)),

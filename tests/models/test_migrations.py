@@ -224,6 +224,38 @@ def test_migrations_are_reversible_with_existing_rows(project: Project) -> None:
     assert json.loads(project.run(code)) == [1, sorted(TABLES), 6]
 
 
+@pytest.mark.slow
+def test_first_migrate_does_not_wait_for_an_old_snapshot(project: Project) -> None:
+    """A second container that waits for its turn in `pg_advisory_lock()` holds such a snapshot."""
+    code = (
+        "from django.db import connection\n"
+        "connection.cursor().execute(\"SET statement_timeout = '10s'\")\n"
+        "call_command('migrate', 'django_pgqueue', verbosity=0)\n"
+        "print('migrated')\n"
+    )
+    with psycopg.connect(project.url, autocommit=True) as other:
+        other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
+        assert project.run(code) == "migrated"
+
+
+@pytest.mark.slow
+def test_large_table_is_indexed_concurrently_and_again_after_an_interruption(project: Project) -> None:
+    migrate = "call_command('migrate', 'django_pgqueue', {}verbosity=0)\n".format
+    list_invalid = "SELECT indexrelid::regclass::text FROM pg_index WHERE NOT indisvalid"
+    project.run(migrate("'0007', "))
+    with psycopg.connect(project.url, autocommit=True) as other:
+        other.execute("INSERT INTO django_pgqueue_job (task) SELECT 'x' FROM generate_series(1, 1001)")
+        other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
+        impatient = "django.db.connection.cursor().execute(\"SET lock_timeout = '200ms'\")\n"
+        with pytest.raises(AssertionError, match="lock timeout"):
+            project.run(impatient + migrate(""))
+        other.execute("ROLLBACK")
+        assert other.execute(list_invalid).fetchall() == [("pgqueue_job_ordered",)]
+        project.run(migrate(""))
+        assert other.execute(list_invalid).fetchall() == []
+        assert other.execute("SELECT to_regclass('pgqueue_job_ordered') IS NOT NULL").fetchone() == (True,)
+
+
 ROUTER = """
 class Router:
     def db_for_read(self, model, **hints):

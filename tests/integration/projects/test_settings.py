@@ -190,6 +190,33 @@ def test_creating_tenant_with_old_code_keeps_new_schedule_enabled(project: Proje
     assert project.sql("SELECT name, enabled FROM django_pgqueue_schedule") == [("leap day", True)]
 
 
+@pytest.mark.parametrize("tenant_apps", [[], pytest.param(["django_pgqueue"], marks=pytest.mark.nightly)])
+def test_tenant_can_be_created_in_a_transaction(project: Project, tenant_apps: list[str]) -> None:
+    """The admin saves a new tenant, and so migrates its schema, inside `atomic()`."""
+    project.append("mysite/settings.py", TENANT_SETTINGS)
+    project.append("mysite/settings.py", f"TENANT_APPS += {tenant_apps}")
+    project.append("customers/__init__.py", "")
+    project.append("customers/models.py", TENANT_MODELS)
+    project.manage("makemigrations", "customers")
+    project.manage("migrate")
+
+    project.shell(
+        """
+        from django.db import transaction
+        from customers.models import Customer
+
+        with transaction.atomic():
+            Customer(schema_name="north").save()
+        """
+    )
+
+    assert project.sql("SELECT schema_name FROM customers_customer") == [("north",)]
+    indexes = project.sql(
+        "SELECT schemaname FROM pg_indexes WHERE indexname = 'pgqueue_job_turns' ORDER BY 1"
+    )
+    assert indexes == [("north",)] * len(tenant_apps) + [("public",)]
+
+
 RESERVED_TENANT_TASK = """
     from django.db import connection
 
@@ -353,6 +380,45 @@ def test_backend_that_remembers_its_search_path_uses_it_in_every_job(project: Pr
     project.manage("runworker", "--batch", "--concurrency", "1", "--pool", pool)
 
     assert project.sql("SELECT result FROM django_pgqueue_job") == [("north",)] * 3
+
+
+PGSCHEMAS_TENANT_SETTINGS = """
+    INSTALLED_APPS = ["django_pgschemas", "customers", *INSTALLED_APPS]
+    DATABASES["default"]["ENGINE"] = "django_pgschemas.postgresql"
+    DATABASE_ROUTERS = ["django_pgschemas.routers.TenantAppsRouter"]
+    TENANTS = {
+        "public": {"APPS": ["customers", "django_pgqueue", "django.contrib.contenttypes"]},
+        "default": {
+            "TENANT_MODEL": "customers.Customer",
+            "APPS": ["django.contrib.auth", "django.contrib.sessions", "django.contrib.admin"],
+            "URLCONF": "mysite.urls",
+        },
+    }
+"""
+
+
+@pytest.mark.nightly
+def test_pgschemas_tenant_can_be_created_in_a_transaction(project: Project) -> None:
+    project.append("mysite/settings.py", PGSCHEMAS_TENANT_SETTINGS)
+    project.append("customers/__init__.py", "")
+    project.append(
+        "customers/models.py",
+        "from django_pgschemas.models import TenantModel\nclass Customer(TenantModel): ...",
+    )
+    project.manage("makemigrations", "customers", "--skip-checks")
+    project.manage("migrate", "--schema=public")
+
+    project.shell(
+        """
+        from django.db import transaction
+        from customers.models import Customer
+
+        with transaction.atomic():
+            Customer(schema_name="north").save()
+        """
+    )
+
+    assert project.sql("SELECT count(*) > 0 FROM north.django_migrations") == [(True,)]
 
 
 UNIQUE_KEY_TASKS = """
