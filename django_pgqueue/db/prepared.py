@@ -67,7 +67,7 @@ class SlotStatement:
             connection.cursor().close()  # A backend such as that of django-tenants sets the search path here.
         literals = {param: _quote(params[param], raw) for param in self._params}
         if session is not None:
-            session.record_use()
+            session.record_use(raw)
         if session is not None and session.can_use_prepared(raw):
             return self._send_prepared(", ".join(literals.values()), connection, session)
         return self._send(self._sql % literals, connection)

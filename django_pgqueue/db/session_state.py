@@ -31,10 +31,12 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from ..current_job import CURRENT_JOB
 from .driver import (
     RawConnection,
+    execute_in_transaction,
     execute_interruptibly,
     execute_raw,
     execute_with_timeout,
     interruptible_query,
+    is_begin_pending,
     read_reply,
 )
 from .sql import OWN_STATEMENT
@@ -165,7 +167,9 @@ class Session:
         prepared: The names of the statements that the worker has created with PREPARE, which a reset keeps.
     """
 
-    def __init__(self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
+    def __init__(
+        self, connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None, name: str
+    ) -> None:
         self.is_direct = settings is not None
         self.opened_at = time.monotonic()
         self._is_pooled = bool(connection.settings_dict["OPTIONS"].get("pool"))
@@ -182,16 +186,20 @@ class Session:
         raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
         self._client_settings = _get_client_settings(raw)
         self._restore_sql = _build_restore_sql(connection, settings)
+        # Unlike a query, this still allows a SET TRANSACTION after it.
+        self._rename_sql = SQL("SET LOCAL application_name = {}").format(name).as_string(raw)
 
-    def record_use(self) -> None:
-        """Note that a statement is about to run."""
+    def record_use(self, raw: RawConnection) -> None:
+        """Note that a statement is about to run. Behind a pooler, name the transaction that it would begin."""
         self.is_used = True
         if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
             job.connections.statement_count += 1
+        if not self.is_direct and is_begin_pending(raw) and not raw.pgconn.pipeline_status:
+            execute_interruptibly(execute_in_transaction, self._rename_sql, raw)
 
-    def record_statement(self, cursor: AdaptContext, statement: object, params: object = None) -> None:
+    def record_statement(self, cursor: psycopg.Cursor[Any], statement: object, params: object = None) -> None:
         """Like `record_use()`, for a statement that may change the session. `params` is None if they are unknown."""
-        self.record_use()
+        self.record_use(cursor.connection)
         is_familiar = is_familiar_statement(statement)
         if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
             self.has_custom_setting = names_custom_setting(statement, params, cursor)
@@ -320,15 +328,16 @@ def _build_restore_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, st
 _SESSIONS: WeakKeyDictionary[RawConnection, Session] = WeakKeyDictionary()
 
 
-def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None) -> None:
+def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] | None, name: str) -> None:
     """Start to watch the statements of a new connection.
 
     Args:
         connection: An open PostgreSQL connection.
         settings: The PostgreSQL settings that the worker has applied, which each reset applies again. None if the
             connection goes through a pooler.
+        name: The `application_name` of each transaction behind a pooler.
     """
-    _SESSIONS[connection.connection] = Session(connection, settings)
+    _SESSIONS[connection.connection] = Session(connection, settings, name)
 
 
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:

@@ -15,18 +15,17 @@ recovers the jobs, and fencing rejects whatever the stalled worker writes later.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import timedelta
 
-from django.db import ProgrammingError, connections, transaction
+from django.db import ProgrammingError
 from django.db.models import Exists, F, OuterRef
 from django.db.models.functions import Now
 
 from ..constants import EventKind
-from ..db.connections import atomic_with_short_lock_timeout
+from ..db.connections import atomic_with_short_lock_timeout, fetch_as_login_role
 from ..db.errors import first_line_of_error, suppress_timeout
-from ..db.sessions import WORKER_ID_SUFFIX_CHARS
+from ..db.sessions import OWNERSHIP_MARK, WORKER_ID_SUFFIX_CHARS
 from ..db.sql import fetch_all
 from ..log import escape_unprintable, log_extra, logger
 from ..models import Event, Job, Worker
@@ -38,23 +37,31 @@ CHECKS_BEFORE_TERMINATION = 7
 
 _SILENT_AT = F("seen_at") + F("max_silence")
 
-# The sessions of the given workers that may hold locks. A session's name has the random suffix of its worker's ID, also
-# behind PgBouncer. The last column is how long both the session and the worker's loop have sent no statement, so it
-# stays short if only the heartbeat is in trouble. Without `pg_read_all_stats`, another role's session shows no state or
-# time. Ending a commit that waits for a synchronous standby would make it visible too early.
+# The sessions of the given workers that may hold locks. A session is a worker's only if its name has the ownership mark
+# and the random suffix of the worker's ID. A restored dump has the rows of another database's workers, so a session in
+# another database counts only if the worker's loop or heartbeat is connected to this one.
+#
+# The last column is how long both the session and the worker's loop have sent no statement, so it stays short if only
+# the heartbeat is in trouble. Without `pg_read_all_stats`, another role's session shows no state or time. Ending a
+# commit that waits for a synchronous standby would make it visible too early.
 SELECT_LOCKING_SESSIONS = f"""
     WITH session AS (
-        SELECT worker, pid, state, backend_xid, wait_event, query_start,
-               max(query_start) FILTER (WHERE strpos(application_name, suffix || ' loop') > 0)
-                   OVER (PARTITION BY worker) AS loop_query_start
-        FROM unnest(%s::text[]) AS worker CROSS JOIN right(worker, {WORKER_ID_SUFFIX_CHARS}) AS suffix
-        JOIN pg_stat_activity ON strpos(application_name, suffix || ' ') > 0
-        WHERE starts_with(application_name, 'pgqueue ')
+        SELECT worker, pid, application_name, datname, state, backend_xid, wait_event, query_start,
+               max(query_start) FILTER (WHERE role = 'loop') OVER same_worker AS loop_query_start,
+               max(datname) FILTER (WHERE role IN ('loop', 'heartbeat')) OVER same_worker AS queue_database
+        FROM unnest(%s::text[]) AS worker CROSS JOIN pg_stat_activity CROSS JOIN
+             split_part(split_part(application_name, right(worker, {WORKER_ID_SUFFIX_CHARS}), 2), ' ', 2) AS role
+        WHERE application_name LIKE 'pgqueue %%{OWNERSHIP_MARK}' AND role <> ''
+        WINDOW same_worker AS (PARTITION BY worker)
     )
-    SELECT worker, pid, statement_timestamp() - GREATEST(query_start, loop_query_start) FROM session
-    WHERE wait_event IS DISTINCT FROM 'SyncRep'
+    SELECT worker, pid, application_name, statement_timestamp() - GREATEST(query_start, loop_query_start) FROM session
+    WHERE COALESCE(queue_database, datname) = current_database() AND wait_event IS DISTINCT FROM 'SyncRep'
       AND (state <> 'idle' OR backend_xid IS NOT NULL OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))
 """
+# If the worker has just resumed, a pooler may have given its session to another client. This checks the name again.
+TERMINATE_SESSION = (
+    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = %s AND application_name = %s"
+)
 
 
 class StalledWorkerTerminator:
@@ -71,7 +78,7 @@ class StalledWorkerTerminator:
         """Check each silent worker that holds locks. Return 0, because the next check must not follow immediately."""
         previous, self._passed_checks = self._passed_checks, {}  # An error restarts every count.
         silent = self._find_silent_workers()
-        for worker in {worker for worker, _, _ in self._fetch_locking_sessions(list(silent))}:
+        for worker in {worker for worker, *_ in self._fetch_locking_sessions(list(silent))}:
             self._passed_checks[worker] = 0
             with suppress_timeout(), atomic_with_short_lock_timeout(self._using):
                 # This write needs the same locks as a heartbeat. It also makes observers take turns.
@@ -99,19 +106,16 @@ class StalledWorkerTerminator:
         self._seconds_until_silence = min([seconds for seconds in remaining if seconds >= 0], default=None)
         return {worker: limit for worker, limit, unseen_for in rows if unseen_for > limit}
 
-    def _fetch_locking_sessions(self, workers: Sequence[str]) -> list[tuple[str, int, timedelta | None]]:
-        if not workers:
-            return []
-        with _use_login_role(self._using):
-            return fetch_all(SELECT_LOCKING_SESSIONS, [workers], self._using)
+    def _fetch_locking_sessions(self, workers: Sequence[str]) -> list[tuple[str, int, str, timedelta | None]]:
+        return fetch_as_login_role(SELECT_LOCKING_SESSIONS, [workers], self._using) if workers else []
 
     def _terminate_sessions(self, worker: str, max_silence: timedelta) -> None:
         terminated = []
-        for _, pid, quiet_for in self._fetch_locking_sessions([worker]):
+        for _, pid, name, quiet_for in self._fetch_locking_sessions([worker]):
             if quiet_for is None:
                 self._log_missing_privilege(worker, pid, "its activity is hidden from this role")
             # A session that has sent a statement since then has not stalled, even if its heartbeat has.
-            elif quiet_for > max_silence and self._terminate_session(worker, pid):
+            elif quiet_for > max_silence and self._terminate_session(worker, pid, name):
                 terminated.append(pid)
         if terminated:
             logger.warning(
@@ -124,10 +128,10 @@ class StalledWorkerTerminator:
             )
             self._record_events(worker)
 
-    def _terminate_session(self, worker: str, pid: int) -> bool:
+    def _terminate_session(self, worker: str, pid: int, name: str) -> bool:
+        fetch_all("SELECT pg_stat_clear_snapshot()", None, self._using)
         try:
-            with _use_login_role(self._using):
-                return bool(fetch_all("SELECT pg_terminate_backend(%s)", [pid], self._using)[0][0])
+            return fetch_as_login_role(TERMINATE_SESSION, [pid, name], self._using) == [(True,)]
         except ProgrammingError as error:
             self._log_missing_privilege(worker, pid, first_line_of_error(error))
             return False
@@ -163,13 +167,3 @@ class StalledWorkerTerminator:
                 "pk", "generation"
             )
         )
-
-
-@contextmanager
-def _use_login_role(using: str) -> Iterator[None]:
-    """Suspend Django's `assume_role` in the block, because a session belongs to the role that has logged in."""
-    with transaction.atomic(using=using):
-        with connections[using].cursor() as cursor:
-            cursor.execute("SET LOCAL ROLE NONE")
-        yield
-        transaction.set_rollback(True, using=using)  # Restores the role in an enclosing transaction.

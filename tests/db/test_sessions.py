@@ -70,7 +70,7 @@ def test_network_timeout_is_derived_from_lease_duration(lease: float, expected: 
 def test_worker_applies_postgresql_session_settings_to_job_connections() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert get_setting("client_connection_check_interval") == "2s"
-        assert get_setting("application_name") == "pgqueue w job"
+        assert get_setting("application_name") == "pgqueue w job *"
         assert get_setting(IDLE_TIMEOUT) == "0"
     connection.close()
     assert get_setting("client_connection_check_interval") == "0"
@@ -229,6 +229,13 @@ def test_old_database_session_cannot_commit_after_being_terminated() -> None:
         terminate_stale_db_session(connection, ServerProcess(pid))  # it is gone: nothing to do
 
 
+def test_old_database_session_is_terminated_while_another_role_is_assumed() -> None:
+    with closing(open_connection("the same")) as before, connection.cursor() as cursor:
+        cursor.execute("SET application_name = 'the same'; SET ROLE pg_read_all_data")
+        terminate_stale_db_session(connection, ServerProcess(before.info.backend_pid))
+        assert (is_alive(before.info.backend_pid), get_setting("role")) == (False, "pg_read_all_data")
+
+
 def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
     connection.ensure_connection()
     with open_connection("somebody else") as other:
@@ -244,7 +251,7 @@ def test_newer_session_of_the_same_worker_with_reused_pid_is_not_terminated() ->
         old.ensure_connection()
         lost = get_server_process(old)
         connection.ensure_connection()
-        with open_connection(name) as other_slot:
+        with open_connection(f"{name} *") as other_slot:
             terminate_stale_db_session(connection, lost._replace(pid=other_slot.info.backend_pid))
             assert is_alive(other_slot.info.backend_pid)
         terminate_stale_db_session(connection, lost)
@@ -315,4 +322,4 @@ def test_closing_job_connections_leaves_other_connections_open() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         connection.ensure_connection()
     tracker.shut_down_sockets()
-    assert get_setting("application_name") == "pgqueue w job"
+    assert get_setting("application_name") == "pgqueue w job *"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -251,7 +252,19 @@ def test_overview_detects_role_that_cannot_see_all_connections() -> None:
     with connection.cursor() as cursor:
         cursor.execute("CREATE ROLE pgqueue_guest; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_guest")
         assert operations.overview().snapshot.all_sessions_visible
-        cursor.execute("SET LOCAL ROLE pgqueue_guest")
+        cursor.execute("SET LOCAL SESSION AUTHORIZATION pgqueue_guest")
         found = operations.overview().snapshot
-        cursor.execute("RESET ROLE")
+        cursor.execute("RESET SESSION AUTHORIZATION")
     assert not found.all_sessions_visible
+
+
+def test_overview_sees_the_login_roles_transactions_while_it_assumes_another_role() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE ROLE pgqueue_owner; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_owner")
+        with closing(connection.copy()) as other:
+            other.cursor().execute("BEGIN; SELECT pg_current_xact_id()")
+            cursor.execute("SET LOCAL ROLE pgqueue_owner")
+            found = operations.overview().snapshot
+        assert fetch_all("SELECT current_user", None, "default") == [("pgqueue_owner",)]
+        cursor.execute("RESET ROLE")
+    assert (found.holder, found.since is None) == ("session", False)

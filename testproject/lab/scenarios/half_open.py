@@ -42,7 +42,7 @@ def _blackhole_connections(lab: ScenarioContext, *, at: str) -> None:
         lab.wait_for_query(
             "the heartbeat and maintenance threads have connected",
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE application_name = ANY (%s)",
-            [f"pgqueue {worker.id} {role}" for role in ("heartbeat", "maintenance")],
+            [f"pgqueue {worker.id} {role} *" for role in ("heartbeat", "maintenance")],
         )
         trap = proxy.set_trap(sql_markers.END, at=at)
         (job,) = lab.enqueue("fenced")

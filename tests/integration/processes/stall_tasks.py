@@ -3,6 +3,7 @@
 import ctypes
 import os
 import signal
+from contextlib import closing
 from datetime import timedelta
 
 from asgiref.sync import sync_to_async
@@ -73,3 +74,13 @@ async def atomic_in_thread(context):
 @task(takes_context=True, transactional=True, lease=timedelta(minutes=5))
 def long_lease(context):
     write_and_wait(context)
+
+
+@task(takes_context=True)
+def advisory_elsewhere(context):
+    with closing(connection.copy()) as other:
+        other.settings_dict["NAME"] = "postgres"
+        other.cursor().execute("SELECT pg_advisory_lock(hashtext(%s))", [connection.settings_dict["NAME"]])
+        note("locked", job=context.job_id, generation=context.generation)
+        if context.generation == 1:
+            wait_for_gate("resume", seconds=110)

@@ -12,9 +12,15 @@ SLOW_QUERY_SECONDS = 5.0  # Longer than the stuck-statement threshold of the "im
 
 @pytest.mark.slow
 @pytest.mark.nightly_variants
-@pytest.mark.parametrize("block", BLOCKS)
-def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarness, block: str) -> None:
+@pytest.mark.parametrize(
+    ("block", "options"),
+    [("complete", {"assume_role": "pg_database_owner"}), ("complete", {}), ("fence", {})],
+)
+def test_slow_commit_is_not_mistaken_for_a_dead_connection(
+    isolated_harness: ProcessHarness, block: str, options: dict[str, str]
+) -> None:
     """A commit can be slow when it checks the deferred foreign keys of a large import."""
+    harness = isolated_harness
     harness.sql("DROP TABLE IF EXISTS checked_late")
     harness.sql("CREATE TABLE checked_late (n int)")
     harness.sql(
@@ -25,7 +31,9 @@ def test_slow_commit_is_not_mistaken_for_a_dead_connection(harness: ProcessHarne
         "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON checked_late DEFERRABLE INITIALLY DEFERRED"
         " FOR EACH ROW EXECUTE FUNCTION check_slowly()"
     )
-    worker = harness.worker("--lease", "30", faults="impatient")
+    for objects in ("TABLES", "SEQUENCES"):
+        harness.sql(f"GRANT ALL ON ALL {objects} IN SCHEMA public TO pg_database_owner")
+    worker = harness.worker("--lease", "30", faults="impatient", settings={"options": options})
     job = harness.enqueue("insert_under_a_block", block, "checked_late")
     harness.wait_state(job, "done")
     harness.assert_job(job, state="done", generation=1, attempts=1)

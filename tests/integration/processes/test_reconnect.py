@@ -82,7 +82,7 @@ def terminate_job_connections(harness: ProcessHarness) -> None:
     """Terminate the connections of jobs, including spare connections in Django's pool, which have no name yet."""
     harness.sql(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"
-        " WHERE backend_type = 'client backend' AND application_name !~ '(loop|heartbeat|maintenance|the test)$'"
+        " WHERE backend_type = 'client backend' AND application_name !~ ' (loop|heartbeat|maintenance) |the test'"
     )
 
 

@@ -2,14 +2,17 @@
 
 import os
 import signal
+import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
+import psycopg
 import pytest
 
 from testproject.lab.pgbouncer import PGBOUNCER, PgBouncer
 from testproject.lab.target import Target
-from tests.support.harness import LEASE
+from tests.support.databases import create_scratch_database
+from tests.support.harness import LEASE, ProcessHarness
 from tests.support.server import create_role_with_password
 
 pytestmark = [
@@ -97,6 +100,17 @@ def pgbouncer(harness):
         yield {"PGQUEUE_DATABASE_URL": pooler.target.url}
 
 
+@contextmanager
+def connect_unnamed_clients(pgbouncer):
+    """Yield six clients of the pool. They set no `application_name`, so a server connection keeps its last one."""
+    with ExitStack() as stack:
+        url = pgbouncer["PGQUEUE_DATABASE_URL"]
+        yield [
+            stack.enter_context(psycopg.connect(url, autocommit=True, prepare_threshold=None))
+            for _ in range(6)
+        ]
+
+
 # A stalled worker.
 
 
@@ -161,6 +175,33 @@ def test_worker_with_a_long_name_is_recovered_behind_pgbouncer(harness, pgbounce
     assert read_ledger(harness) == [2]
 
 
+def test_worker_is_recovered_while_other_clients_use_its_pool(harness, pgbouncer):
+    def use_pool():
+        while not is_done.wait(0.05):
+            with ExitStack() as stack:
+                for (
+                    client
+                ) in clients:  # Together, they reach every server connection that the worker has used.
+                    stack.enter_context(client.transaction()).connection.execute("SELECT 1")
+
+    worker, job = start_job(harness, "complete", env=pgbouncer)
+    is_done, thread = threading.Event(), threading.Thread(target=use_pool)
+    with connect_unnamed_clients(pgbouncer) as clients:
+        thread.start()
+        try:
+            assert_recovers(harness, worker, job)
+            assert thread.is_alive()
+        finally:
+            is_done.set()
+            thread.join()
+
+
+@nightly
+def test_lock_in_another_database_of_the_server_is_released(harness):
+    worker, job = start_job(harness, "advisory_elsewhere")
+    assert_recovers(harness, worker, job)
+
+
 @nightly
 def test_worker_that_assumes_a_role_is_recovered(isolated_harness, server):
     create_role_with_password(server)
@@ -216,6 +257,46 @@ def test_child_that_is_throttled_with_signals_is_not_killed(harness):
 
 
 # Healthy transactions.
+
+
+def test_other_clients_of_a_killed_workers_pool_keep_their_transactions(harness, pgbouncer):
+    worker = harness.worker("--pool", "threads", name="owner", env=pgbouncer)
+    harness.wait_state(harness.enqueue("ask"), "done")
+    harness.wait(lambda: harness.count("django_pgqueue_worker"), "the worker's row")
+    worker.kill()
+    with connect_unnamed_clients(pgbouncer) as clients, ExitStack() as transactions:
+        for client in clients:
+            transactions.enter_context(client.transaction())
+            client.execute("SELECT pg_current_xact_id()")
+        start_observer(harness)
+        is_open = (
+            "datname = current_database() AND state = 'idle in transaction' AND query LIKE '%%xact_id()'"
+        )
+        harness.assert_remains_true(
+            lambda: harness.count("pg_stat_activity", is_open) == 6, BEYOND_PATIENCE_SECONDS, "they stay open"
+        )
+
+
+@pytest.mark.parametrize("is_pooled", [True, pytest.param(False, marks=nightly)])
+def test_worker_of_a_restored_copy_leaves_the_original_alone(harness, pgbouncer, is_pooled, tmp_path_factory):
+    flags = ("--interval", "600")
+    _, job = start_job(
+        harness, "complete", flags=flags, faults="rare-polls", env=pgbouncer if is_pooled else {}
+    )
+    (row,) = harness.sql("SELECT row_to_json(w)::text AS text FROM django_pgqueue_worker AS w")
+    with (
+        create_scratch_database() as url,
+        closing(ProcessHarness(url, tmp_path_factory.mktemp("staging"))) as staging,
+    ):
+        with staging.child("migrate") as command:
+            assert command.wait() == 0, command.stdout.read()
+        staging.sql(
+            "INSERT INTO django_pgqueue_worker SELECT * FROM json_populate_record(NULL::django_pgqueue_worker, %s)",
+            row["text"],
+        )
+        start_observer(staging)
+        wait_beyond_patience(harness, job)
+    assert_first_attempt_succeeds(harness, job)
 
 
 @pytest.mark.parametrize(
