@@ -37,8 +37,8 @@ class Version:
             "SHOP_PACKAGE_ROOT": str(self.package_root),
         }
 
-    def migrate(self) -> None:
-        self._run("django", "migrate", "--run-syncdb")
+    def migrate(self, *target: str) -> None:
+        self._run("django", "migrate", *target or ["--run-syncdb"])
 
     def call(self, function: str, *args: object) -> Any:
         """Call a function of the site, such as "history.begin", in a new process, and return its result."""

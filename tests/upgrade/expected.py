@@ -1,7 +1,7 @@
 """What the jobs in project/shop must record, whichever versions send and run them."""
 
 # The records of each case in project/shop/cases.py, in order.
-CASE_RECORDS = {
+FORMAT_1_RECORDS = {
     "arguments_and_headers": [
         {
             "args": [
@@ -30,6 +30,8 @@ CASE_RECORDS = {
     "replaced_duplicate": ["second"],
     "workflow": [[111, 21]],
     "step_that_runs_anyway": ["attempt 1", [1, None]],
+    "result_after_complete": [[7]],
+    "returned_step": [[5]],
     "email": [
         {
             "subject": "Grüße",
@@ -45,6 +47,13 @@ CASE_RECORDS = {
     "celery_chord": [[2, 4]],
     "celery_retry": ["0 retries", "1 retries"],
     # The cases `expired` and `celery_revoked_step` must record nothing.
+}
+CASE_RECORDS = {
+    **FORMAT_1_RECORDS,
+    "dictionary_keys": [["2", "'a'", "1"]],
+    "joined_branches": [[10, 1]],
+    "ordered_key": [0, 1, 2, 3],
+    "compensation": ["attempt 1", "undone"],
 }
 
 

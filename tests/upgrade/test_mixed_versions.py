@@ -39,7 +39,6 @@ def rollout(
         workers["new"] = new.start_worker("--pool", request.param, "--queue-name", "new,ticks")
 
         ids = {"old": old.call("rollout.send", "old", "new"), "new": new.call("rollout.send", "new", "old")}
-        new.call("rollout.send_graph_and_ordered_jobs", "old")
         for version, other in ((old, new), (new, old)):
             harness.wait_state(ids[other.name]["payment"], "scheduled")
             version.call("rollout.take_over", ids[other.name]["payment"], version.name)
@@ -72,12 +71,7 @@ def test_retry_on_the_other_version_keeps_the_idempotency_key_and_once_value(
 @pytest.mark.parametrize("sender", NAMES)
 def test_workflow_passes_results_between_the_versions(rollout: Rollout, sender: str) -> None:
     assert rollout.site.get_values(f"{sender}/alternating") == [[11]]
-
-
-def test_old_worker_keeps_a_graph_and_an_order(rollout: Rollout) -> None:
-    assert rollout.site.get_values("graph") == [[10, 1]]
-    assert rollout.site.get_values("ordered") == [0, 1, 2, 3]
-    assert {*rollout.site.get_runners("graph"), *rollout.site.get_runners("ordered")} == {"old"}
+    assert rollout.site.get_values(f"{sender}/late") == [[7]]
 
 
 def test_versions_share_unique_keys(rollout: Rollout) -> None:

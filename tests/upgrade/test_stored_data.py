@@ -10,9 +10,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.support.harness import ProcessHarness, Row
+from tests.support.release import FORMAT_COMMITS
 
 from .deployment import Deployment, deploy_release, stop_workers
-from .expected import CASE_RECORDS, build_payment_records
+from .expected import CASE_RECORDS, FORMAT_1_RECORDS, build_payment_records
 
 pytestmark = pytest.mark.upgrade
 
@@ -62,6 +63,11 @@ def write_history(site: Deployment) -> dict[str, int]:
     stop_workers(worker)
     site.old.call("history.leave_backlog")
     return ids
+
+
+@pytest.fixture(scope="module", params=FORMAT_COMMITS)
+def stored_format(request: pytest.FixtureRequest) -> int:
+    return request.param
 
 
 @pytest.fixture(scope="module")
@@ -185,8 +191,8 @@ def site(upgrade: Upgrade, resumption: Resumption) -> Deployment:
     return upgrade.site
 
 
-def test_waiting_jobs_run_to_the_right_results(site: Deployment) -> None:
-    assert site.get_batch("stored") == CASE_RECORDS
+def test_waiting_jobs_run_to_the_right_results(site: Deployment, stored_format: int) -> None:
+    assert site.get_batch("stored") == (CASE_RECORDS if stored_format > 1 else FORMAT_1_RECORDS)
     assert set(site.get_runners("stored/%")) == {"new"}
 
 
@@ -209,6 +215,11 @@ def test_next_attempt_keeps_the_idempotency_key_and_once_value(site: Deployment,
 )
 def test_half_finished_work_continues(site: Deployment, label: str, values: list, runners: list[str]) -> None:
     assert (site.get_values(label), site.get_runners(label)) == (values, runners)
+
+
+def test_grown_workflow_continues_and_is_undone(site: Deployment, stored_format: int) -> None:
+    values = [site.get_values(label) for label in ("grown", "grown_undone")]
+    assert values == ([[[5], "attempt 1"], ["undone"]] if stored_format > 1 else [[], []])
 
 
 def test_finished_jobs_do_not_run_again(site: Deployment) -> None:

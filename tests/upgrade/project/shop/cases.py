@@ -15,17 +15,23 @@ from django.core.mail import EmailMultiAlternatives
 from django.db import connection, transaction
 from django.test import override_settings
 
-from django_pgqueue import Backoff, chain, group, operations
+import django_pgqueue
+from django_pgqueue import Backoff, Limit, chain, group, operations
 
 from . import tasks
 
 CASES = []
+HAS_FORMAT_2 = hasattr(django_pgqueue, "get_workflow")
 MOMENT = timedelta(milliseconds=200)
 
 
 def case(function):
     CASES.append(function)
     return function
+
+
+def format_2_case(function):
+    return case(function) if HAS_FORMAT_2 else function
 
 
 def send_all(batch, queue):
@@ -140,6 +146,46 @@ def step_that_runs_anyway(label, queue):
     failing = tasks.fail.using(queue_name=queue, max_attempts=1).s(label)
     steps = group(tasks.add.using(queue_name=queue).s(1), failing)
     steps.then(tasks.collect.using(queue_name=queue).s(label), run_anyway=True).enqueue()
+
+
+@case
+def result_after_complete(label, queue):
+    first = tasks.return_after_complete.using(queue_name=queue).s(7)
+    chain(first, tasks.collect.using(queue_name=queue).s(label)).enqueue()
+
+
+@case
+def returned_step(label, queue):
+    chain(
+        tasks.grow.using(queue_name=queue).s(queue), tasks.collect.using(queue_name=queue).s(label)
+    ).enqueue()
+
+
+@format_2_case
+def dictionary_keys(label, queue):
+    tasks.list_keys.using(queue_name=queue).enqueue(label, {2: 0, "a": 0, 1: 0})
+
+
+@format_2_case
+def joined_branches(label, queue):
+    add, collect = (each.using(queue_name=queue) for each in (tasks.add, tasks.collect))
+    named = add.s(1)
+    group(named, chain(add.s(10), collect.s(label).after(named))).enqueue()
+
+
+@format_2_case
+def ordered_key(label, queue):
+    for number in range(4):
+        ordered = tasks.echo.using(
+            queue_name=queue, priority=number, limit=Limit("line:{label}", ordered=True)
+        )
+        ordered.enqueue(label, number)
+
+
+@format_2_case
+def compensation(label, queue):
+    failing = tasks.fail.using(queue_name=queue, max_attempts=1).s(label)
+    chain(failing).enqueue(on_failure=tasks.echo.using(queue_name=queue).s(label, "undone"))
 
 
 @case

@@ -35,6 +35,11 @@ def begin():
         "over_rate": tasks.echo_daily.enqueue("rate", "second"),
         "paused": tasks.echo.using(queue_name="paused").enqueue("paused", "resumed"),
     }
+    if cases.HAS_FORMAT_2:
+        failing = tasks.fail.using(queue_name="later", max_attempts=1).s("grown")
+        chain(tasks.grow.s("later"), collect_later.s("grown"), failing).enqueue(
+            on_failure=tasks.echo.using(queue_name="later").s("grown_undone", "undone")
+        )
     operations.cancel(results["cancelled"], by="ada")
     operations.pause_queue("paused", by="ada")
     operations.set_queue_concurrency("paused", 3)

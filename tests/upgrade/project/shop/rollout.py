@@ -3,7 +3,7 @@
 Each version's worker serves a queue with the version's name.
 """
 
-from django_pgqueue import Limit, chain, group, operations
+from django_pgqueue import chain, operations
 from django_pgqueue.models import Schedule
 
 from . import cases, tasks
@@ -16,20 +16,12 @@ def send(own_queue, other_queue):
     add_here, add_there = (tasks.add.using(queue_name=queue) for queue in (own_queue, other_queue))
     collect = tasks.collect.using(queue_name=own_queue)
     chain(add_here.s(1), add_there.s(10), collect.s(f"{own_queue}/alternating")).enqueue()
+    late = tasks.return_after_complete.using(queue_name=other_queue).s(7)
+    chain(late, collect.s(f"{own_queue}/late")).enqueue()
     return {
         "payment": int(tasks.pay.using(queue_name=own_queue).enqueue(f"{own_queue}/payment", "retry").id),
         "unique": int(tasks.echo_unique.using(queue_name="unserved").enqueue("shared", own_queue).id),
     }
-
-
-def send_graph_and_ordered_jobs(queue):
-    """Send work that only the current code can describe, but that any worker can run."""
-    add, collect = (each.using(queue_name=queue) for each in (tasks.add, tasks.collect))
-    named = add.s(1)
-    group(named, chain(add.s(10), collect.s("graph").after(named))).enqueue()
-    for number in range(4):
-        ordered = tasks.echo.using(queue_name=queue, priority=number, limit=Limit("line", ordered=True))
-        ordered.enqueue("ordered", number)
 
 
 def take_over(job_id, queue):

@@ -49,6 +49,11 @@ def describe(context, label, *args, **kwargs):
     record(label, {"args": values, "kwargs": kwargs, "headers": dict(context.headers)})
 
 
+@task
+def list_keys(label, dictionary):
+    record(label, [repr(key) for key in dictionary])
+
+
 # Failures and retries
 
 
@@ -139,6 +144,18 @@ def add(context, number):
 @task(takes_context=True)
 def collect(context, label):
     record(label, list(context.results))
+
+
+@task(takes_context=True)
+def return_after_complete(context, value):
+    with context.complete():
+        pass
+    return value
+
+
+@task
+def grow(queue):
+    return add.using(queue_name=queue).s(5)
 
 
 @task(
