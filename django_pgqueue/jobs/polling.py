@@ -12,7 +12,7 @@ from ..constants import FINISHED_STATES, State
 from ..current_job import CURRENT_JOB
 from ..db.connections import get_idle_pooled_connections, in_test_transaction
 from ..db.sessions import CURRENT_TRACKER
-from ..db.sql import ROW_IS_UNCOMMITTED
+from ..db.sql import AWAITED_STATE, ROW_IS_UNCOMMITTED
 from ..exceptions import DoNotRetry
 from .lease import seconds_since_boot
 
@@ -22,12 +22,12 @@ MIN_POLL_SECONDS = 0.01
 MAX_POLL_SECONDS = 1.0
 
 # Takes no lock. Index: primary key.
-POLL_STATE = "SELECT state, queue FROM django_pgqueue_job WHERE id = %(id)s"
+POLL_STATE = f"SELECT {AWAITED_STATE}, queue FROM django_pgqueue_job WHERE id = %(id)s"
 
 # Also returns whether the current transaction wrote the row, which is then invisible to workers, and whether
 # the transaction can see other commits.
 POLL_STATE_IN_TRANSACTION = f"""
-    SELECT state, queue,
+    SELECT {AWAITED_STATE}, queue,
            CASE WHEN state IN ('scheduled', 'blocked', 'ready', 'running') THEN {ROW_IS_UNCOMMITTED} ELSE false END,
            current_setting('transaction_isolation') = 'read committed'
     FROM django_pgqueue_job

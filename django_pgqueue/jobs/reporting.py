@@ -18,7 +18,7 @@ from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from ..compat import Task, TaskResult
-from ..constants import EventKind, FailureKind, State
+from ..constants import PENDING_RESULT, EventKind, FailureKind, State
 from ..current_job import reraise_interruption
 from ..exceptions import JobCancelled, JobCrashed, JobInterrupted, JobTimeout
 from ..log import has_handler_for_log_level, jobs_logger, log_extra, logger
@@ -38,7 +38,7 @@ from ..tasks.registry import find_imported_task
 from ..tracebacks import FormattedException, get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
-from .results import JobError, add_earlier_errors, task_result_from_job, task_result_from_lease
+from .results import LOST_RESULT, JobError, add_earlier_errors, task_result_from_job, task_result_from_lease
 
 if TYPE_CHECKING:
     from ..backend import PgQueueBackend
@@ -152,11 +152,11 @@ def _send_task_finished_from_row(terminated: JobEndedByQueue, *, import_task: bo
 
 def _build_task_result(write_result: OutcomeSaveResult) -> TaskResult:
     outcome = write_result.outcome
-    error = outcome.error
+    error = outcome.error or outcome.late_error
     return task_result_from_lease(
         outcome.lease,
         status=TaskResultStatus.SUCCESSFUL if write_result.state == State.DONE else TaskResultStatus.FAILED,
-        value=decode_result(outcome.result),
+        value=LOST_RESULT if outcome.result == PENDING_RESULT else decode_result(outcome.result),
         errors=[JobError(exception_class_path=error.exception_class, traceback=error.traceback)]
         if error
         else [],

@@ -41,6 +41,7 @@ from ..constants import (
     State,
     Verdict,
 )
+from ..db.sql import LACKS_RESULT
 from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
@@ -49,6 +50,7 @@ from ..models.querysets import (
     HAS_ACTIVE_PAUSE,
     RETRY_REFUSAL,
     SHOWN_STATE,
+    STATE_FOR_WAITERS,
     HasLiveWorker,
     build_same_header_sql,
 )
@@ -82,6 +84,7 @@ _COLUMNS = (
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
+_KINDS_WITHOUT_OUTCOME = (FailureKind.PREREQUISITE, FailureKind.AFTER_COMPLETION)
 
 if TYPE_CHECKING:  # Django would register a real subclass as another model.
 
@@ -90,6 +93,8 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
 
         clock: datetime
         shown_state: str
+        awaited_state: str
+        lacks_result: bool
         last_workers: list[str] | None
         has_live_worker: bool
         is_queue_paused: bool
@@ -293,6 +298,8 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         **extra_annotations,
         clock=Now(),
         shown_state=SHOWN_STATE,
+        awaited_state=STATE_FOR_WAITERS,
+        lacks_result=RawSQL(LACKS_RESULT, []),
         last_workers=LastArrayItems(F("worker_ids")),
         has_live_worker=HasLiveWorker("worker_ids"),
         is_queue_paused=Exists(pauses),
@@ -380,7 +387,7 @@ def get_attempt_failure(records: JobHistoryRecords, generation: int) -> HistoryF
         (
             failure
             for failure in reversed(records.failures)
-            if failure.generation == generation and failure.kind != FailureKind.PREREQUISITE
+            if failure.generation == generation and failure.kind not in _KINDS_WITHOUT_OUTCOME
         ),
         None,
     )
@@ -639,7 +646,9 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
     traceback = failure.traceback_end[-MAX_HISTORY_TRACEBACK_CHARS:]
     category, title = "failed", _("Generation %(generation)s failed: %(kind)s")
     detail = "\n".join(filter(None, (text, describe_error_location(failure.traceback_end))))
-    if failure.kind == FailureKind.CANCELLED:
+    if failure.kind == FailureKind.AFTER_COMPLETION:
+        title = _("Generation %(generation)s failed after it had completed the job")
+    elif failure.kind == FailureKind.CANCELLED:
         category, title = "cancelled", _("Generation %(generation)s was cancelled")
         frame = find_task_line(failure.traceback_end)
         if frame and failure.exception_class in CANCELLATION_CLASSES:

@@ -20,7 +20,7 @@ from django.db import connections
 from django.tasks.exceptions import InvalidTask
 
 from ..constants import SETTLE_TASK, EventKind
-from ..db.sql import fetch_all
+from ..db.sql import AWAITED_STATE, fetch_all
 from ..exceptions import JobCancelled
 from ..models.prerequisite import ADDED_POSITIONS, RETURNED_BY_POSITION
 from ..tasks.workflows import StepDependencies
@@ -49,7 +49,8 @@ _GROWTH_KEY = "hashtext('django_pgqueue_growth'), mod(id, 2147483648)::int"
 LOCK_GROWTH = f"SELECT pg_advisory_xact_lock({_GROWTH_KEY}) FROM (SELECT %(id)s::bigint AS id) AS job"
 # Locks only the running jobs, found by primary key, and returns those that are inserting steps.
 TRY_LOCK_GROWTH = f"""
-    WITH job AS MATERIALIZED (SELECT id, state FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]))
+    WITH job (id, state) AS MATERIALIZED (
+        SELECT id, {AWAITED_STATE} FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[]))
     SELECT id FROM job WHERE CASE WHEN state = 'running' THEN NOT pg_try_advisory_xact_lock({_GROWTH_KEY}) END
 """
 GROWTH_POLL_SECONDS = 0.02

@@ -106,7 +106,7 @@ _NO_UNFINISHED_PREREQUISITES = f"""
               AND NOT EXISTS (SELECT FROM django_pgqueue_prerequisite AS p
                               JOIN django_pgqueue_job AS n ON n.id = p.depends_on_id
                               WHERE p.job_id = j.id AND (n.finished_at IS NULL
-                                  OR n.finished_at >= {_WORKFLOW_STALL_CUTOFF}))
+                                  OR GREATEST(n.finished_at, n.result_pending_until) >= {_WORKFLOW_STALL_CUTOFF}))
               AND {_build_active_worker_exists_sql(_WORKFLOW_STALL_CUTOFF)}"""
 STALLED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND NOT EXISTS ({UNMET_PREREQUISITES})"
 ORPHANED_DEPENDENTS = f"{_NO_UNFINISHED_PREREQUISITES} AND EXISTS ({UNMET_PREREQUISITES})"
@@ -206,15 +206,17 @@ INVARIANTS = (
     Invariant(
         name="one-outcome-per-generation",
         # A `prerequisite` failure cancels a job without a claim, so it is not an attempt's outcome. A job that
-        # is retried as a new job is done, and keeps the error that caused the retry.
+        # is retried as a new job is done, and keeps the error that caused the retry. A done job also keeps an error
+        # that followed its completion.
         text="No claim of a job has more than one outcome",
         statement=f"""
             SELECT f.job_id AS id FROM django_pgqueue_failure AS f
             JOIN django_pgqueue_job AS j ON j.id = f.job_id
-            WHERE j.state = 'done' AND f.generation = j.generation AND f.kind <> 'prerequisite'
+            WHERE j.state = 'done' AND f.generation = j.generation
+              AND f.kind NOT IN ('prerequisite', 'after_completion')
               AND (f.will_retry AND j.result = '"{RETRIED_AS_NEW_JOB}"') IS NOT TRUE
             UNION
-            SELECT job_id FROM django_pgqueue_failure WHERE kind <> 'prerequisite'
+            SELECT job_id FROM django_pgqueue_failure WHERE kind NOT IN ('prerequisite', 'after_completion')
             GROUP BY job_id, generation HAVING count(*) > 1""",
     ),
     Invariant(

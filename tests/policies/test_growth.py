@@ -155,13 +155,13 @@ def test_lone_job_starts_a_workflow() -> None:
     assert get_workflow(result.id).counts.total() == Job.objects.count() == 15
 
 
-@pytest.mark.parametrize("result", [None, "saved"])
-def test_workflow_returned_after_complete_is_enqueued_and_reported(run, result, caplog) -> None:
+@pytest.mark.parametrize(("result", "received"), [(None, 2), ("saved", "saved")])
+def test_workflow_returned_after_complete_is_enqueued_and_reported(run, result, received, caplog) -> None:
     results = returns_late.s(result).then(summary.s()).enqueue()
     run()
     assert get_workflow(results.workflow_id).counts == {"done": 3}
-    assert results.last.return_value == [0, result]
-    assert caplog.text.count("returned a workflow after its complete() block") == 1
+    assert results.last.return_value == [0, received]
+    assert caplog.text.count("returned a workflow, which a crash could have lost") == 1
 
 
 @pytest.mark.parametrize(("how", "state"), [("cancelled", "cancelled"), ("unique", "failed")])

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 from ...conf import Options
 from ...constants import FailureKind, State
-from ...exceptions import JobCancelled, JobCrashed
+from ...exceptions import JobCancelled, JobCrashed, JobInterrupted
 from ...jobs.outcomes import AttemptOutcome
 from ...jobs.running.claimed_job import ClaimedJob
 from ...tracebacks import format_exception_as_text
@@ -49,5 +49,8 @@ def end_attempt_at_shutdown(job: ClaimedJob) -> None:
     The caller must ensure that the job's function cannot start from now on.
     """
     lease, started = job.lease, job.has_started_function
+    if job.committed is not None:  # Only the error reaches the job's history.
+        error = format_exception_as_text(JobInterrupted(f"The task was {STILL_RUNNING}."))
+        job.end(AttemptOutcome.failed(lease, error, None))
     outcome = AttemptOutcome.released(lease, started=started, note=STILL_RUNNING if started else "")
     job.end(outcome._replace(seconds=job.elapsed_seconds))

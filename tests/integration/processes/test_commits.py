@@ -94,7 +94,8 @@ def test_job_that_hangs_after_commit_does_not_block_worker_past_its_timeout(
     harness.wait_note("committed", job)
     harness.wait_state(harness.enqueue("noop"), "done")
     assert harness.wait_state(job, state)["generation"] == 1
-    assert [kind for _, kind, _ in harness.failures(job)] == (["timeout"] if state == "failed" else [])
+    kind = "timeout" if state == "failed" else "after_completion"
+    assert harness.failures(job) == [(1, kind, "django_pgqueue.exceptions.JobTimeout")]
     assert harness.rejections(job) == []
     worker.stop()
     assert worker.wait() == 0, worker.output

@@ -182,7 +182,11 @@ def test_worker_is_recovered_while_other_clients_use_its_pool(harness, pgbouncer
                 for (
                     client
                 ) in clients:  # Together, they reach every server connection that the worker has used.
-                    stack.enter_context(client.transaction()).connection.execute("SELECT 1")
+                    stack.enter_context(client.transaction())
+                    # This is the name that a connection keeps if the worker's loop was the last to use it.
+                    client.execute(
+                        "SELECT set_config('application_name', %s, false)", [f"pgqueue {worker.id} loop"]
+                    )
 
     worker, job = start_job(harness, "complete", env=pgbouncer)
     is_done, thread = threading.Event(), threading.Thread(target=use_pool)

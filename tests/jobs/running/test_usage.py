@@ -2,21 +2,16 @@
 
 import asyncio
 from contextlib import ExitStack, suppress
-from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db.models import F
 
 from django_pgqueue import DoNotRetry, Retry, chain, task
-from django_pgqueue.jobs.running.blocks import save_late_result
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_idempotent, run_jobs
-from tests.support.jobs import claim_one
-from tests.support.leases import build_job_context
 from tests.support.logs import get_messages
 
 pytestmark = pytest.mark.django_db
@@ -320,15 +315,9 @@ def read_results(context):
     return context.results
 
 
-def raise_after_complete(context):
-    with context.complete():
-        pass
-    raise ValueError
-
-
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("return_inside_complete", 7), ("enter_blocks_later", None), ("raise_after_complete", None)],
+    [("return_inside_complete", 7), ("enter_blocks_later", None)],
 )
 def test_next_step_gets_value_returned_after_complete(name, value):
     first, last = chain(sync_task.s(name), read_results.s()).enqueue()
@@ -336,32 +325,6 @@ def test_next_step_gets_value_returned_after_complete(name, value):
     last.refresh()
     assert last.return_value == [value]
     assert Job.objects.filter(pk=first.id, result__isnull=value is None).exists()
-
-
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("has_crashed", [False, True])
-def test_next_step_waits_until_completed_step_returns(has_crashed):
-    first, last = chain(sync_task.s("return_inside_complete"), read_results.s()).enqueue()
-    context = build_job_context(claim_one("A"))
-    with context.complete():
-        pass
-    if has_crashed:
-        Job.objects.filter(pk=first.id).update(finished_at=F("finished_at") - timedelta(days=1))
-    job = context.claimed_job
-    with patch("django_pgqueue.jobs.running.store.time.sleep", lambda seconds: save_late_result(job, 7)):
-        results = job.store.get_prerequisite_results(job.lease._replace(job_id=int(last.id)))
-    assert results == [None if has_crashed else 7]
-
-
-@pytest.mark.django_db(transaction=True)
-def test_late_result_is_not_saved_after_job_is_retried():
-    sync_task.enqueue("return_inside_complete")
-    context = build_job_context(claim_one("A"))
-    with context.complete():
-        pass
-    Job.objects.update(generation=2)
-    save_late_result(context.claimed_job, 7)
-    assert Job.objects.get().result is None
 
 
 @pytest.mark.slow
