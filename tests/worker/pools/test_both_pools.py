@@ -63,7 +63,11 @@ OUTCOME_CASES = {
         [(1, "error", "builtins.TypeError")],
     ),
     "no such task": (("gone",), FAILED, [(1, "error", "builtins.ImportError")]),
-    "completes itself, then fails": (("complete_and_fail",), DONE, []),
+    "completes itself, then fails": (
+        ("complete_and_fail",),
+        DONE,
+        [(1, "after_completion", f"{TASKS}.Deliberate")],
+    ),
     "fails inside a fence": (("fence_and_fail",), FAILED, [(1, "error", f"{TASKS}.Deliberate")]),
     "transactional": (("write_and_fail_first",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),
     "sends once": (("send_once",), DONE_AFTER_RETRY, [(1, "error", f"{TASKS}.Deliberate")]),

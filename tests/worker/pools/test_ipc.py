@@ -201,7 +201,8 @@ def test_job_stays_done_if_child_process_dies_right_after_committing_completion(
     assert harness.job(job)["result"] == "by itself"
     assert get_effects(harness, job) == ["generation 1"]
     assert len(harness.notes("started", job)) == 1
-    assert harness.count("django_pgqueue_failure") == harness.count("django_pgqueue_rejection") == 0
+    assert harness.failures(job) == [(1, "after_completion", "django_pgqueue.exceptions.JobCrashed")]
+    assert harness.count("django_pgqueue_rejection") == 0
 
 
 @pytest.mark.nightly
