@@ -234,7 +234,8 @@ INVARIANTS = (
         statement="""
             SELECT e.job_id AS id FROM django_pgqueue_effect AS e
             LEFT JOIN django_pgqueue_job AS j ON j.id = e.job_id
-            WHERE j.id IS NULL OR e.generation > j.generation OR e.generation < 1""",
+            WHERE j.id IS NULL OR e.generation > j.generation
+               OR e.generation < (NOT j.payload ? 'idempotency_key')::int  -- a Celery retry inherits results""",
     ),
     Invariant(
         name="event-has-claim",
