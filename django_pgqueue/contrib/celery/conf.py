@@ -12,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 
 from ...conf import backend_aliases
+from ...tasks.limits import get_default_rate_limit_burst
 from ...tasks.registry import discover_tasks
 from . import internals
 
@@ -117,3 +118,18 @@ def get_max_attempts(app: Any, celery_task: Any) -> int:
     acks_late = app.conf.task_acks_late if celery_task.acks_late is None else celery_task.acks_late
     may_run_again = acks_late or getattr(celery_task, "transactional", False)
     return get_backend().conf.max_attempts if may_run_again else 1
+
+
+def get_valid_rate_limit(celery_task: Any) -> float | None:
+    """Return the starts per second of a task's `rate_limit`. An invalid value must not stop the worker."""
+    try:
+        return internals.get_rate_limit(celery_task.app, celery_task) if celery_task.rate_limit else None
+    except AttributeError, KeyError, ValueError:
+        return None
+
+
+def build_limit_fields(path: str, rate: float | None) -> dict[str, Any]:
+    """Return the fields with which a job of the task at `path` waits for the task's rate limit, if it has one."""
+    if rate is None:
+        return {}
+    return {"limit_key": path, "limit_rate": rate, "limit_burst": get_default_rate_limit_burst(rate)}
