@@ -26,6 +26,8 @@ URL_SCHEME = "pgqueue"
 PREFIX = "celery"
 # The job that tells Celery about a job that ended outside its tracer.
 REPORT_END_TASK = "pgqueue.report_end"
+# The header of a job that follows one that an operator has repeated, and so may reuse the ID of an earlier result.
+REPEAT_HEADER = "repeated"
 
 
 def get_app_name() -> str | None:

@@ -3,13 +3,17 @@
 Processes take seconds to start, so most tests share a site, and keep their notes and rows apart with `key`.
 """
 
+import shutil
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from uuid import uuid4
 
 import pytest
 
-from .harness import Site, create_database, open_new_site, open_site
+from testproject.lab.waiting import until
+
+from .harness import TIMEOUT, Site, create_database, open_new_site, open_site
 
 collect_ignore = ["mysite"]
 
@@ -68,3 +72,20 @@ def each_site(request: pytest.FixtureRequest) -> Site:
 def key() -> str:
     """Return a string that no other test uses, for notes, gates, rows and Celery IDs."""
     return uuid4().hex
+
+
+@pytest.fixture
+def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Start Redis, and yield its URL as a result backend. Only nightly tests can rely on the server."""
+    pytest.importorskip("redis")
+    if not (server := shutil.which("redis-server")):
+        pytest.skip("redis-server is not on the PATH")
+    folder = tmp_path_factory.mktemp("redis")
+    with subprocess.Popen(
+        [server, "--port", "0", "--unixsocket", "socket", "--save", ""], cwd=folder
+    ) as redis:
+        try:
+            until((folder / "socket").exists, lambda: "Redis has started", within=TIMEOUT)
+            yield f"redis+socket://{folder}/socket"
+        finally:
+            redis.kill()

@@ -1,11 +1,11 @@
-"""A chord's body never receives the results of an earlier run of the step before it."""
+"""A step that an operator repeats leaves no old result, for its caller or for a chord's body."""
 
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from .crashes import wait_until_idle
+from .crashes import get_result, wait_until_idle
 from .harness import Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat]
@@ -53,3 +53,37 @@ def test_step_before_a_chord_gives_new_results_or_cannot_be_retried(
         "linked": [["old", "old"], ["new", "new"]],
         "frozen": [["old", "old"]],
     }
+
+
+@pytest.mark.parametrize(
+    "backend",
+    ["file://{}", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("redis", "django-db"))],
+)
+def test_repeated_job_and_its_next_steps_store_their_new_results(
+    request: pytest.FixtureRequest, new_site: Callable[..., Site], tmp_path: Path, backend: str
+) -> None:
+    url = request.getfixturevalue("redis_url") if backend == "redis" else backend.format(tmp_path)
+    site = new_site(f"CELERY_IMPORTS = ['mysite.repeated']; CELERY_RESULT_BACKEND = {url!r}")
+    site.start_worker("-c1", "--interval=0.1", wait=False)
+    keys = ("return", "retry", "replace", "fail")
+    site.run(
+        """
+        from mysite.repeated import *
+
+        for key in keys:
+            first = look_up.s(key, key).set(task_id=key)
+            chain(first, echo.s(), echo.s().set(task_id=f"{key}-last")).delay()
+        """,
+        keys=keys,
+    )
+    wait_until_idle(site)
+    assert get_result(site, "return-last") == ("SUCCESS", "old")
+
+    assert site.run(
+        "operations.retry(ids, include_done=True).changed", ids=[site.jobs(key)[0].id for key in keys]
+    )
+    wait_until_idle(site)
+
+    for key in keys[:-1]:
+        assert [get_result(site, key), get_result(site, f"{key}-last")] == [("SUCCESS", "new")] * 2, key
+    assert get_result(site, "fail") == ("FAILURE", "LookupError")

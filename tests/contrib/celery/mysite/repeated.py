@@ -29,3 +29,16 @@ def echo(value):
 @shared_task(name="collect")
 def collect(values, key):
     note(key, "collected", values=values)
+
+
+@shared_task(name="look_up", bind=True)
+def look_up(self, key, ending):
+    """Return "old" at first. Later runs return "new", after `ending`."""
+    if (value := end_first_run(self, key, "return")) == "new":
+        if ending == "fail":
+            raise LookupError("no such order")
+        if ending == "retry" and not self.request.retries:
+            raise self.retry(countdown=0)
+        if ending == "replace":
+            return self.replace(echo.si(value) | echo.s())
+    return value
