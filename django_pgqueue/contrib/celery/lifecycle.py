@@ -18,7 +18,7 @@ from celery import signals as celery_signals
 from celery.app.log import TaskFormatter
 
 from ... import signals
-from ...log import JobLogFilter, get_console_log_levels, log_extra, logger
+from ...log import JobLogFilter, get_console_log_levels, iter_log_handlers, log_extra, logger
 from . import internals
 from .checks import find_unsupported_options
 from .conf import PREFIX, get_app
@@ -101,7 +101,7 @@ def _set_up_process(worker_id: str) -> Node:
 
 
 def _set_up_logging(app: Any) -> None:
-    """Send Celery's logging signals, and show Celery's records if the project has no handler for them."""
+    """Send Celery's logging signals, and show the records for which the project has no handler."""
     levels = get_console_log_levels()
     level = logging.WARNING if levels is None else levels.jobs
     options = {"loglevel": level, "logfile": None, "format": app.conf.worker_log_format, "colorize": False}
@@ -112,14 +112,34 @@ def _set_up_logging(app: Any) -> None:
             sender=None, logger=logging.getLogger("celery.task"), **options
         )
     celery_logger = logging.getLogger("celery")
-    handlers = celery_logger.handlers + (logging.getLogger().handlers if celery_logger.propagate else [])
-    if all(isinstance(handler, logging.NullHandler) for handler in handlers):
-        console = logging.StreamHandler()
-        console.addFilter(JobLogFilter())
-        console.setFormatter(ConsoleFormatter(app))
-        celery_logger.addHandler(console)
+    if all(isinstance(handler, logging.NullHandler) for handler in iter_log_handlers(celery_logger)):
+        celery_logger.addHandler(ConsoleHandler(app))
         celery_logger.setLevel(celery_logger.level or level)
+    if not logging.getLogger().handlers:
+        logging.getLogger().addHandler(RootConsoleHandler(app, min(level, logging.WARNING)))
     logging.getLogger("django.tasks").addFilter(_is_about_native_task)
+
+
+class ConsoleHandler(logging.StreamHandler[Any]):
+    """Prints records as Celery's worker does."""
+
+    def __init__(self, app: Any, level: int = logging.NOTSET) -> None:
+        super().__init__()
+        self.setLevel(level)
+        self.addFilter(JobLogFilter())
+        self.setFormatter(ConsoleFormatter(app))
+
+
+class RootConsoleHandler(ConsoleHandler):
+    """Prints the records that reach only a NullHandler, which Celery's `get_logger()` adds to every logger."""
+
+    def handle(self, record: logging.LogRecord) -> Any:
+        """Print a record, unless another handler receives it."""
+        others = [each for each in iter_log_handlers(logging.getLogger(record.name)) if each is not self]
+        if others:
+            return all(isinstance(each, logging.NullHandler) for each in others) and super().handle(record)
+        fallback = logging.lastResort  # Python skips it, because this handler exists.
+        return fallback is not None and record.levelno >= fallback.level and fallback.handle(record)
 
 
 class ConsoleFormatter(logging.Formatter):

@@ -151,6 +151,46 @@ def test_task_output_and_failures_are_logged_once(each_site: Site, key: str) -> 
     assert re.search(rf"mysite.tasks.log\[[-0-9a-f]+\]: task logger {key}", output)
 
 
+@pytest.mark.compat
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("flag", ["--preload", "--no-preload", "--pool=threads"])
+def test_loggers_without_a_handler_print_as_on_celerys_worker(new_site: NewSite, flag: str) -> None:
+    settings = """
+        import logging
+
+        from celery import signals
+        from celery.utils.log import get_logger
+
+        @signals.task_prerun.connect
+        def log_probes(**kwargs):
+            logging.getLogger("library").addHandler(logging.NullHandler())
+            for each in (get_logger("shop.orders"), get_logger("celery.shop"), logging.getLogger("library.http")):
+                each.info("probe hidden")
+                each.error("probe %s", each.name)
+            logging.getLogger("plain").warning("no handler at all")
+    """
+    ours, theirs = new_site(settings), new_site(settings)
+    send_at_startup = """
+        CELERY_BROKER_TRANSPORT = "memory"
+        send = lambda sender, **kwargs: sender.app.send_task("mysite.tasks.add", [1, 2], task_id="a")
+        signals.worker_ready.connect(send)
+    """
+    workers = [
+        ours.start_worker("-c1", flag, wait=False),
+        theirs.start("celery", "-A", "mysite", "worker", "-c1", settings=send_at_startup),
+    ]
+    ours.call("add.delay(1, 2)")
+
+    for worker in workers:
+        worker.wait_for_output("no handler at all")
+        lines = [line for line in worker.output.splitlines() if "probe" in line]
+        assert [re.sub(r"^\[[-\d :,]+: (\w+)/[^]]+\]", r"\1", line) for line in lines] == [
+            f"ERROR probe {name}" for name in ("shop.orders", "celery.shop", "library.http")
+        ]
+        assert worker.output.count("no handler at all") == 1
+    assert re.search(r"WARNING Job \d+ .*: no handler at all", workers[0].output)
+
+
 def test_connection_is_kept_between_tasks(site: Site) -> None:
     sessions = {tuple(site.call("get_process.delay()")[1]) for _ in range(5)}
     assert len(sessions) == len({pid for pid, _ in sessions})
