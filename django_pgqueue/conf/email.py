@@ -7,12 +7,15 @@ to its child processes.
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from django.conf import global_settings, settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from .. import constants
@@ -27,6 +30,13 @@ from . import (
 
 EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
 LOCMEM_BACKEND_PATH = "django.core.mail.backends.locmem.EmailBackend"
+
+_overrides: Counter[str] = Counter()  # The active `override_settings()` blocks, by setting.
+
+
+@receiver(setting_changed)
+def _count_override(setting: str, enter: bool = False, **kwargs: object) -> None:
+    _overrides[setting] = max(_overrides[setting] + (1 if enter else -1), 0)
 
 
 def get_email_task_backend() -> str:
@@ -75,8 +85,10 @@ def _get_email_backend_setting() -> str:
 
 
 def _get_delivery_backend_path() -> str:
-    # The test runner replaces every mailer, but without MAILERS it replaces only EMAIL_BACKEND.
-    if hasattr(mail, "outbox") and _get_email_backend_setting() == LOCMEM_BACKEND_PATH:
+    # The test runner replaces every mailer, but without MAILERS it replaces only EMAIL_BACKEND. A test that overrides
+    # that again must not reach the project's real backend, unless it also names a server of its own.
+    is_overridden = _overrides["EMAIL_BACKEND"] and not (_overrides["EMAIL_HOST"] or _overrides["EMAIL_PORT"])
+    if hasattr(mail, "outbox") and (is_overridden or _get_email_backend_setting() == LOCMEM_BACKEND_PATH):
         return LOCMEM_BACKEND_PATH
     return _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH)
 

@@ -22,10 +22,13 @@ TASKS = """
         return send_mail("Hello", "Text", None, ["ada@example.com"])
 """
 TESTS = """
+    from django.conf import settings
+    from django.core import mail
     from django.core.management import call_command
     from django.test import TransactionTestCase, override_settings
 
     from django_pgqueue.models import Job
+    from django_pgqueue.testing import run_jobs
 
     from .settings import QUEUED_IN_MEMORY
     from .tasks import greet
@@ -41,6 +44,16 @@ TESTS = """
                 with override_settings(**QUEUED_IN_MEMORY):
                     greet.enqueue()
                     self.run_worker(pool, jobs=2)
+            with override_settings(EMAIL_BACKEND="django_pgqueue.mail.EmailBackend"):
+                jobs = 1 if hasattr(settings, "MAILERS") else 2  # With MAILERS, Django ignores the override.
+                mail.outbox.clear()
+                greet.enqueue()
+                run_jobs(until_idle=True)
+                self.assertEqual([message.subject for message in mail.outbox], ["Hello"])
+                self.run_worker("threads", jobs)
+                for pool in ("threads", "processes"):
+                    greet.enqueue()
+                    self.run_worker(pool, jobs)
 
         def run_worker(self, pool, jobs):
             call_command("runworker", batch=True, pool=pool, concurrency=1)
