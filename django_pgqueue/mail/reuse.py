@@ -20,6 +20,7 @@ from django.tasks import task_backends
 
 from ..compat import register_at_fork
 from ..conf.email import get_email_task_backend
+from ..db.connections import borrow_connection
 from ..jobs.lease import seconds_since_boot
 from ..jobs.running.local_job import LocalJob
 from ..models import Job, Queue
@@ -28,6 +29,7 @@ from ..tasks.backends import is_queue_backend
 IDLE_SECONDS = 1.0
 # A steady flow of email must still notice a new DNS record or certificate file.
 MAX_AGE_SECONDS = 60.0
+MAX_MESSAGES = 10  # By default, Exim delays a connection's later messages until its next queue run.
 QUIT_TIMEOUT_SECONDS = 0.5
 
 
@@ -35,6 +37,7 @@ class _IdleConnection(NamedTuple):
     client: smtplib.SMTP
     options: dict[str, str]
     opened_at: float
+    message_count: int
 
 
 _idle: dict[threading.Timer, _IdleConnection] = {}
@@ -51,7 +54,7 @@ class ConnectionReuse:
         self._backend = backend
         # A lazy setting is the same object for every tenant, so compare its text.
         self._options = {name: str(value) for name, value in vars(backend).items() if name[0] != "_"}
-        self._opened_at = seconds_since_boot()
+        self._opened_at, self._message_count = seconds_since_boot(), 1  # With this delivery's message.
         self._may_keep = _may_keep_connection(job)
 
     def take(self) -> smtplib.SMTP | None:
@@ -65,6 +68,7 @@ class ConnectionReuse:
             _quit(idle.client)
             return None
         self._backend.connection, self._opened_at = idle.client, idle.opened_at
+        self._message_count += idle.message_count
         return idle.client
 
     def discard(self) -> None:
@@ -72,16 +76,17 @@ class ConnectionReuse:
         client, self._backend.connection = self._backend.connection, None
         assert client is not None
         _quit(client)
-        self._opened_at = seconds_since_boot()
+        self._opened_at, self._message_count = seconds_since_boot(), 1
 
     def keep(self) -> None:
         """Take over the backend's connection, if that is allowed. The server must have accepted its last message."""
-        if not self._may_keep or (client := self._backend.connection) is None:
+        client = self._backend.connection
+        if client is None or not self._may_keep or self._message_count >= MAX_MESSAGES:
             return
         timer = threading.Timer(IDLE_SECONDS, lambda: _close_idle_connection(timer))
         timer.name, timer.daemon = "pgqueue-smtp", True
         self._backend.connection = None
-        _idle[timer] = _IdleConnection(client, self._options, self._opened_at)
+        _idle[timer] = _IdleConnection(client, self._options, self._opened_at, self._message_count)
         try:
             timer.start()
         except RuntimeError:  # The interpreter is exiting, or cannot start more threads.
@@ -94,7 +99,8 @@ def _may_keep_connection(job: LocalJob) -> bool:
         return False
     # Idle connections count toward a server's limit, for which a queue's concurrency may stand.
     limited = Queue.objects.using(job.using).filter(name=job.lease.queue, concurrency__isnull=False)
-    return _is_email_next(job) and not limited.exists()
+    with borrow_connection(job.using):
+        return _is_email_next(job) and not limited.exists()
 
 
 def _is_email_next(job: LocalJob) -> bool:

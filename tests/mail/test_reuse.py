@@ -60,6 +60,13 @@ def test_messages_share_a_connection_but_not_their_recipients(server: MailServer
     assert (server.connection_count, server.quit_count) == (1, 0)
 
 
+def test_connection_carries_at_most_ten_messages(server: MailServer) -> None:
+    mail.send_mass_mail([("Hi", "Text", None, [ADA])] * 21)
+    assert len(run_jobs().done) == 21
+    assert list(Counter(map(id, server.sessions)).values()) == [10, 10, 1]
+    assert server.quit_count == 2
+
+
 def test_connection_is_kept_only_for_a_waiting_email(server: MailServer, monkeypatch: Any) -> None:
     monkeypatch.setattr(reuse, "_is_email_next", is_email_next)
     for to in (ADA, BOB, EVE):
