@@ -19,9 +19,16 @@ from ..exceptions import DoNotRetry, LeaseLost
 from ..log import log_extra, logger
 from ..serialization import get_class_path
 from ..tracebacks import UNRENDERABLE
-from .errors import describe_error, is_permanent_error, is_permanent_reply, may_have_sent
+from .errors import (
+    TEMPORARY_SES_FAILURES,
+    describe_error,
+    get_ses_failures,
+    is_permanent_error,
+    is_permanent_reply,
+    may_have_sent,
+)
 from .messages import STANDARD_BACKENDS, decode_message
-from .recipients import RecipientLog
+from .recipients import RecipientLog, digest
 from .reuse import ConnectionReuse
 from .smtp import ReuseFailed, SmtpObserver
 
@@ -76,7 +83,8 @@ class _Delivery:
             for name in ("mixed_subtype", "alternative_subtype"):
                 vars(message).pop(name, None)
             self._recipients = _split_addresses(message.recipients())
-            if self._is_settled():
+            self._log.record_recipients(self._recipients)
+            if self._log.is_settled:
                 return
             self._connection = _create_connection(using or get_default_delivery_mailer())
             if isinstance(self._connection, STANDARD_BACKENDS):  # A service's API may refuse these headers.
@@ -99,9 +107,9 @@ class _Delivery:
     def build_failure(self) -> BaseException | None:
         """Return the exception with which the attempt must end, if any. It is not chained to the backend's error."""
         error, given_up = self._error, self._log.describe_failures()
-        if isinstance(error, LeaseLost) and not self._is_settled():
+        if isinstance(error, LeaseLost) and not self._log.is_settled:
             return error
-        if error is None or self._is_settled():
+        if error is None or self._log.is_settled:
             if not given_up:
                 return None
             cause = f" The last error was {describe_error(error)}" if isinstance(error, Exception) else ""
@@ -109,7 +117,8 @@ class _Delivery:
         if isinstance(error, EmailRejected) or not isinstance(error, Exception):
             return error
         failure_class = EmailRejected if is_permanent_error(error) else EmailNotSent
-        text = ". ".join(filter(None, [describe_error(error), given_up]))
+        reason = str(error) if isinstance(error, EmailNotSent) else describe_error(error)
+        text = ". ".join(filter(None, [reason, given_up]))
         return failure_class(text).with_traceback(error.__traceback__)
 
     def close(self) -> None:
@@ -121,12 +130,12 @@ class _Delivery:
         except BaseException as error:  # The outcome is already decided.
             self._log_error(get_class_path(error), error)
 
-    def _is_settled(self) -> bool:
-        return not self._log.is_empty and not self._log.filter_pending(self._recipients)
-
     def _send_over_smtp(self, message: mail.EmailMessage, client: smtplib.SMTP, *, is_reused: bool) -> None:
         observer = SmtpObserver(client, self._log, is_reused=is_reused)
-        sent_count = self._call_backend(message)
+        try:
+            sent_count = self._call_backend(message)
+        finally:
+            observer.detach()
         if not observer.was_used:  # A subclass has failed early, or has used another connection.
             has_reconnected = self._connection.connection is not client
             if has_reconnected and self._error is not None and not self._is_refusal(self._error):
@@ -143,7 +152,6 @@ class _Delivery:
             if not all(is_permanent_reply(*reply) for reply in observer.refusals.values()):
                 self._error = refusal
         elif self._reuse is not None and self._error is None:
-            observer.detach()
             self._is_session_clean = True
 
     def _send_through_backend(self, message: mail.EmailMessage) -> None:
@@ -176,6 +184,17 @@ class _Delivery:
         refused = {to: each.status for to, each in status.recipients.items() if each.status in refusals}
         if refused and self._error is None:
             self._log_error("a refusal", getattr(response, "text", response))
+        if (
+            deferrals := get_ses_failures(response) & TEMPORARY_SES_FAILURES
+        ):  # Anymail calls these failed too.
+            self._error = EmailNotSent(f"Amazon SES answered {', '.join(sorted(deferrals))}")
+            self._log.record_not_sent(pending)
+            if len(refused) < len(
+                status.recipients
+            ):  # Each accepted copy includes the Cc and Bcc recipients.
+                failed = set(map(digest, refused))
+                self._log.record_accepted(address for address in pending if digest(address) not in failed)
+            return
         self._error = None
         self._log.record_refused(refused)
         # The service may have omitted a recipient from its reply, or spelled the address differently.

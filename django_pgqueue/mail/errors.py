@@ -31,6 +31,7 @@ _ENHANCED_STATUS_CODE = re.compile(rb"[245]\.\d{1,3}\.\d{1,3}\b")  # RFC 3463
 _TOO_MANY_RECIPIENTS = re.compile(rb"5\.5\.3\b|too many recipients", re.IGNORECASE)
 _TEMPORARY_CLIENT_STATUSES = {408, 409, 423, 425, 429}
 _AWS_THROTTLING_CODE = re.compile("Throttl|LimitExceeded")  # These can have the status 400.
+TEMPORARY_SES_FAILURES = {"ACCOUNT_DAILY_QUOTA_EXCEEDED", "ACCOUNT_THROTTLED", "TRANSIENT_FAILURE"}
 # These errors occur before the server has seen the message, or have a fixed text.
 _ERRORS_WITH_SAFE_TEXT = (
     ImproperlyConfigured,
@@ -59,6 +60,8 @@ def is_permanent_error(error: Exception) -> bool:
         )
     if replies := _get_smtp_replies(error):
         return all(is_permanent_reply(code, text) for code, text in replies)
+    if failures := get_ses_failures(getattr(error, "response", None)):
+        return not failures & TEMPORARY_SES_FAILURES
     if (status := _get_http_status(error)) is not None:
         is_throttled = _AWS_THROTTLING_CODE.search(_get_aws_error_code(error))
         return 400 <= status < 500 and status not in _TEMPORARY_CLIENT_STATUSES and not is_throttled
@@ -105,6 +108,7 @@ def _proves_not_sent(error: BaseException) -> bool:
     return bool(
         min(codes) >= 300
         or _get_aws_error_code(error)
+        or get_ses_failures(getattr(error, "response", None))
         or isinstance(error, _SETUP_ERRORS)
         or _SETUP_ERROR_NAME.search(type(error).__name__)
         or (isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH))
@@ -138,6 +142,8 @@ def describe_error(error: Exception) -> str:
         detail = ", ".join(sorted({describe_reply(code, text) for code, text in replies}))
     elif isinstance(error, OSError) and isinstance(error.errno, int):
         detail = str(error.strerror)
+    elif failures := get_ses_failures(getattr(error, "response", None)):
+        detail = ", ".join(sorted(failures))
     elif (status := _get_http_status(error)) is not None:
         detail = f"HTTP status {status}"
     else:
@@ -149,6 +155,15 @@ def describe_reply(code: int, text: bytes | str) -> str:
     """Return only the status codes of an SMTP reply."""
     enhanced = _ENHANCED_STATUS_CODE.match(text) if isinstance(text, bytes) else None
     return f"{code} {enhanced[0].decode()}" if enhanced else str(code)
+
+
+def get_ses_failures(response: object) -> set[str]:
+    """Return the failed statuses in Amazon SES's answer to a template, whose HTTP status is 200 regardless.
+
+    An error of Anymail's carries that answer only if every recipient has failed.
+    """
+    entries = response.get("BulkEmailEntryResults", ()) if isinstance(response, dict) else ()
+    return {entry.get("Status", "SUCCESS") for entry in entries} - {"SUCCESS"}
 
 
 def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -80,7 +80,7 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
         "attributes": _encode_attributes(message, max_bytes, are_required=requires_attributes),
     }
     if issubclass(backend_class, STANDARD_BACKENDS):
-        _validate_and_render(decode_message(stored))
+        _validate_and_render(decode_message(stored), requires_ascii=not _may_use_smtputf8(backend_class))
     else:  # A service's API has its own rules, and takes headers that are not text.
         for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
             if isinstance(value, int | float | list | tuple | None):
@@ -109,14 +109,24 @@ def decode_message(stored: dict[str, Any]) -> EmailMultiAlternatives:
     return message
 
 
-def _validate_and_render(message: EmailMessage) -> None:
+def _validate_and_render(message: EmailMessage, *, requires_ascii: bool) -> None:
     """Do what the SMTP backend does before it sends a message, so that the caller gets the same errors."""
     addresses = filter(None, [message.from_email, *message.recipients()])
     backend = smtp.EmailBackend(alias="validation", host="localhost")  # It never connects.
     for address in addresses:
-        backend.prep_address(address)
+        backend.prep_address(address).encode("ascii" if requires_ascii else "utf-8")  # As smtplib does.
     message.body = message.body or ""
     message.message().as_bytes()
+
+
+def _may_use_smtputf8(backend_class: type) -> bool:
+    """Return whether a subclass of the SMTP backend replaces the code that passes the addresses to the server."""
+    names = vars(smtp.EmailBackend).keys() - {"open", "close", "send_messages", "ssl_context"}
+    return issubclass(backend_class, smtp.EmailBackend) and any(
+        getattr(backend_class, name) is not getattr(smtp.EmailBackend, name)
+        for name in names
+        if name[:2] != "__"
+    )
 
 
 def _check_content_size(message: EmailMessage, max_bytes: int) -> None:

@@ -8,21 +8,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from email.utils import parseaddr
 from hashlib import sha256
 from typing import Any, Literal
 
 from django.db import IntegrityError, connections
 
+from ..constants import EventKind, State
 from ..current_job import suppress_errors
-from ..db.connections import in_application_transaction, use_temporary_connection
+from ..db.connections import borrow_connection, in_application_transaction, use_temporary_connection
 from ..exceptions import JobTimeout
 from ..jobs.running.context import save_side_effect_result
 from ..jobs.running.local_job import LocalJob
+from ..models import Effect, Event
 
 MAX_UNCONFIRMED_COPIES = 2
 Outcome = Literal["done", "failed"]
+# An address, or an address and the position of a message among those that the backend sends to it in each attempt.
+Recipient = str | tuple[str, int]
 
 
 class RecipientLog:
@@ -32,26 +36,44 @@ class RecipientLog:
         self.job = job
         self._snapshot_count = 0
         # The keys are digests, so that no address is stored outside the job's sensitive argument.
+        self._named: set[str] = set()  # The message's own recipients.
+        self._added: set[str] = set()  # Those that the backend has added, such as for an archive copy.
         self._accepted: set[str] = set()
         self._refused: dict[str, str] = {}  # The reasons for permanent refusals.
         self._unconfirmed: Counter[str] = Counter()
         self._outcome: Outcome | None = None  # None while the job will be retried.
         self._saved = self._build_snapshot()
         if job is not None and job.lease.generation > 1:
-            self._load(job)
+            with borrow_connection(job.using):
+                self._load(job)
 
     @property
     def is_empty(self) -> bool:
         """Whether no recipient has refused the message or may have it."""
         return not (self._accepted or self._refused or self._unconfirmed)
 
-    def filter_pending(self, addresses: Iterable[str]) -> list[str]:
+    @property
+    def is_settled(self) -> bool:
+        """Whether nothing remains to be sent."""
+        if self.is_empty or not self._named:
+            return False
+        return self._outcome == "done" or not any(map(self._is_pending, self._named | self._added))
+
+    def record_recipients(self, addresses: Iterable[str]) -> None:
+        """Record the recipients that the message names."""
+        self._named = set(map(digest, addresses))
+
+    def record_envelope(self, addresses: Iterable[Recipient]) -> None:
+        """Record that the backend wants to send to these addresses, so that the job waits for them too."""
+        self._added |= set(map(digest, addresses)) - self._named
+
+    def filter_pending[T: Recipient](self, addresses: Iterable[T]) -> list[T]:
         """Return the addresses to which the message must still be sent."""
-        return [address for address in addresses if self._is_pending(_digest(address))]
+        return [address for address in addresses if self._is_pending(digest(address))]
 
     def is_refused(self, address: str) -> bool:
         """Return whether the address has been refused permanently."""
-        return _digest(address) in self._refused
+        return digest(address) in self._refused
 
     def describe_failures(self) -> str:
         """Describe the recipients for whom the job has given up, without naming them, or return ""."""
@@ -67,9 +89,9 @@ class RecipientLog:
             parts.append(f"A retry skips the {len(self._accepted)} recipient(s) who have the message.")
         return " ".join(parts)
 
-    def record_transmission(self, addresses: Iterable[str]) -> None:
+    def record_transmission(self, addresses: Iterable[Recipient]) -> None:
         """Save that the message is about to reach these addresses. If this raises, it must not be sent."""
-        keys = set(map(_digest, addresses))
+        keys = set(map(digest, addresses))
         self._unconfirmed += Counter(keys)
         try:
             self._save()
@@ -77,26 +99,30 @@ class RecipientLog:
             self._unconfirmed -= Counter(keys)
             raise
 
-    def record_not_sent(self, addresses: Iterable[str]) -> None:
+    def record_not_sent(self, addresses: Iterable[Recipient]) -> None:
         """Record that the last transmission has certainly not reached these addresses."""
-        self._unconfirmed -= Counter(set(map(_digest, addresses)))
+        self._unconfirmed -= Counter(set(map(digest, addresses)))
 
-    def record_accepted(self, addresses: Iterable[str]) -> None:
+    def record_accepted(self, addresses: Iterable[Recipient]) -> None:
         """Record that these addresses have the message."""
-        for key in map(_digest, addresses):
+        for key in map(digest, addresses):
             self._accepted.add(key)
             self._refused.pop(key, None)
             del self._unconfirmed[key]
 
-    def record_refused(self, reasons: Mapping[str, str]) -> None:
+    def record_refused[T: Recipient](self, reasons: Mapping[T, str]) -> None:
         """Record permanent refusals, which `reasons` describes by address."""
         for address, reason in reasons.items():
-            self._refused[key := _digest(address)] = reason
+            self._refused[key := digest(address)] = reason
             del self._unconfirmed[key]
 
     def save_outcome(self, outcome: Outcome | None) -> None:
-        """Save what the attempt has learned. A database error must not turn an accepted message into a retry."""
+        """Save how the attempt has ended."""
         self._outcome = None if self.is_empty else outcome
+        self.save()
+
+    def save(self) -> None:
+        """Save what the attempt has learned. A database error must not turn an accepted message into a retry."""
         with suppress_errors(Exception):
             try:
                 self._save()
@@ -110,7 +136,9 @@ class RecipientLog:
         return not is_settled and self._unconfirmed[key] < MAX_UNCONFIRMED_COPIES
 
     def _build_snapshot(self) -> dict[str, Any]:
+        added = sorted(self._added - self._accepted)
         return {
+            **({"added": added} if added else {}),
             "accepted": sorted(self._accepted),
             "refused": dict(self._refused),
             "unconfirmed": dict(self._unconfirmed),
@@ -124,13 +152,24 @@ class RecipientLog:
         self._accepted = set(self._saved["accepted"])
         self._refused = dict(self._saved["refused"])
         self._unconfirmed = Counter(self._saved["unconfirmed"])
-        if job.lease.attempt == 1:  # An operator's retry restarts the attempts.
-            if self._saved["outcome"] == "done":
+        self._added, self._outcome = set(self._saved.get("added", ())), self._saved["outcome"]
+        # An operator's retry restarts the attempts. So does a release at shutdown, which must add no copy.
+        may_be_retried = self._outcome is not None or (job.lease.attempt == 1 and not self.is_empty)
+        if may_be_retried and (states := self._fetch_retried_states(job)):
+            if State.DONE in states:
                 self._accepted.clear()
-            if self._saved["outcome"] is not None:  # So does a release at shutdown, which must add no copy.
-                self._unconfirmed.clear()
+                self._added.clear()
+            self._unconfirmed.clear()
             self._refused.clear()
-            self._save()
+            self._outcome = None
+
+    def _fetch_retried_states(self, job: LocalJob) -> set[str | None]:
+        """Return the states from which an operator has retried the job since the last snapshot."""
+        snapshot = Effect.objects.filter(job_id=job.lease.job_id, key=f"email-{self._snapshot_count - 1}")
+        retries = Event.objects.using(job.using).filter(
+            job_id=job.lease.job_id, kind=EventKind.RETRIED, generation__gte=snapshot.values("generation")[:1]
+        )
+        return set(retries.values_list("previous_state", flat=True))
 
     def _save(self) -> None:
         if (job := self.job) is None or (snapshot := self._build_snapshot()) == self._saved:
@@ -143,15 +182,17 @@ class RecipientLog:
         else:
             # A middleware's transaction would roll the snapshot back when the attempt fails.
             is_atomic = in_application_transaction(connections[job.using])
-            with use_temporary_connection(job.using) if is_atomic else nullcontext():
+            with use_temporary_connection(job.using) if is_atomic else borrow_connection(job.using):
                 save_side_effect_result(job, name, snapshot)
         self._saved = snapshot
         self._snapshot_count += 1
 
 
-def _digest(address: str) -> str:
-    """Identify a mailbox, however a backend spells its address."""
+def digest(recipient: Recipient) -> str:
+    """Identify a mailbox, however a backend spells its address. Its later messages get a suffix."""
+    address, position = (recipient, 1) if isinstance(recipient, str) else recipient
     local_part, _, domain = (parseaddr(address)[1] or address).lower().rpartition("@")
     with suppress(UnicodeError):
         domain = domain.encode("idna").decode()
-    return sha256(f"{local_part}@{domain}".encode(errors="surrogatepass")).hexdigest()[:16]
+    key = sha256(f"{local_part}@{domain}".encode(errors="surrogatepass")).hexdigest()[:16]
+    return f"{key}-{position}" if position > 1 else key

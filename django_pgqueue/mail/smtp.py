@@ -10,12 +10,13 @@ import math
 import smtplib
 import socket
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from .errors import describe_reply, is_permanent_reply
-from .recipients import RecipientLog
+from .recipients import Recipient, RecipientLog, digest
 
 _CHUNK_BYTES = 16 * 1024
 # Portable builds of Python for Linux lack the constant, because they are compiled with old headers.
@@ -31,6 +32,9 @@ class ReuseFailed(Exception):
 class SmtpObserver:
     """Sends only to the pending recipients, and records what the server replies for each.
 
+    A subclass may send an address several messages. They are told apart by their order, because their bytes can differ
+    between attempts.
+
     The server may have closed a reused connection, or may refuse more than some number of messages in a session. With
     `is_reused`, any refusal, or an error before the message's end, therefore raises ReuseFailed, and is not recorded.
 
@@ -45,7 +49,8 @@ class SmtpObserver:
         self.error: Exception | None = None
         self.refusals: dict[str, tuple[int, bytes]] = {}
         self._client, self._log, self._is_reused = client, log, is_reused
-        self._envelope: list[str] = []  # The recipients that the server has agreed to.
+        self._message_counts: Counter[str] = Counter()  # By mailbox, including the current message.
+        self._envelope: list[Recipient] = []  # The recipients that the server has agreed to.
         self._is_transmitted = False
         self._timeout: float | None = None  # A reused socket's usual timeout.
         self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
@@ -63,7 +68,11 @@ class SmtpObserver:
     def sendmail(self, from_addr: str, to_addrs: str | Sequence[str], *args: Any, **kwargs: Any) -> Any:
         """Send the message to the recipients who still need it, and record the outcome for each."""
         self.was_used = True
-        pending = self._log.filter_pending([to_addrs] if isinstance(to_addrs, str) else to_addrs)
+        addresses = [to_addrs] if isinstance(to_addrs, str) else list(to_addrs)
+        self._message_counts.update(set(map(digest, addresses)))
+        recipients = list(map(self._add_position, addresses))
+        self._log.record_envelope(recipients)
+        pending = [address for address, _position in self._log.filter_pending(recipients)]
         if not pending:
             return {}
         self._envelope, self._is_transmitted = [], False
@@ -88,20 +97,31 @@ class SmtpObserver:
         """Name a recipient, and remember the server's reply."""
         if self._is_reused and (sock := self._client.sock):
             sock.settimeout(self._timeout)
-        code, text = reply = self._rcpt(recip, *args, **kwargs)
+        try:
+            code, text = reply = self._rcpt(recip, *args, **kwargs)
+        except UnicodeEncodeError:  # Nothing was sent. RFC 6531 has this reply for a client without SMTPUTF8.
+            code, text = reply = 553, b"5.6.7 The address is not ASCII"
         if code in (250, 251):
-            self._envelope.append(recip)
+            self._envelope.append(self._add_position(recip))
         elif self._is_reused:
             raise ReuseFailed
         else:
             self.refusals[recip] = reply
             if is_permanent_reply(code, text):
-                self._log.record_refused({recip: describe_reply(code, text)})
+                self._log.record_refused({self._add_position(recip): describe_reply(code, text)})
         return reply
+
+    def _add_position(self, address: str) -> tuple[str, int]:
+        return address, self._message_counts[digest(address)]
 
     def send(self, data: Any) -> None:
         """Send the message in chunks, because a socket's timeout limits a whole call of `sendall()`."""
         if not (isinstance(data, bytes) and data.endswith(b"\r\n.\r\n")):  # A command.
+            if data in (
+                "quit\r\n",
+                "QUIT\r\n",
+            ):  # A subclass may end the session before the outcome is saved.
+                self._log.save()
             self._send(data)
             return
         *offsets, last_offset = range(0, len(data), _CHUNK_BYTES)

@@ -88,6 +88,29 @@ def test_retry_of_a_done_job_sends_the_message_again(server: MailServer) -> None
     assert server.copies == Counter(TO * 2)
 
 
+@pytest.mark.parametrize(("behavior", "state", "copies"), [(None, "done", 1), ("disconnect", "failed", 2)])
+def test_release_after_the_last_transmission_adds_no_copy(
+    server: MailServer, behavior: str | None, state: str, copies: int
+) -> None:
+    server.before_confirming = behavior
+    server.start()
+    send()
+    for count in (copies, copies * 2):
+        assert run_attempts() == state
+        Job.objects.update(state="ready", attempts=0, finished_at=None)  # The outcome was not saved.
+        assert (run_attempts(), server.copies) == (state, Counter(TO * count))
+        retry()
+
+
+def test_retry_of_a_job_that_was_cancelled_after_its_delivery_sends_nothing(server: MailServer) -> None:
+    server.start()
+    send()
+    run_attempts()
+    Job.objects.update(state="cancelled")
+    retry()
+    assert (run_attempts(), server.copies) == ("done", Counter(TO))
+
+
 def test_refused_transmissions_are_not_counted_as_copies(server: MailServer) -> None:
     server.data_replies = ["451 Later"] * 4
     server.start()

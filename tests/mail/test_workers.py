@@ -15,6 +15,7 @@ from django_pgqueue.testing import run_jobs
 from tests.admin.helpers import get_page_html
 from tests.admin.paths import JOBS
 from tests.admin.search import search_jobs
+from tests.mail.backends import SMTP
 from tests.mail.smtp_server import MailServer
 from tests.support.harness import ProcessHarness
 from tests.support.logs import get_log_without_email_errors
@@ -23,10 +24,15 @@ pytestmark = pytest.mark.urls("tests.mail.urls")
 SIZE = 25 * 1024**2
 
 
-def start_worker(harness: ProcessHarness, server: MailServer, *flags: str) -> Any:
-    return harness.worker(
-        *flags, env={"DJANGO_SETTINGS_MODULE": "tests.mail.settings", "MAIL_PORT": str(server.port)}
-    )
+def start_worker(
+    harness: ProcessHarness, server: MailServer, *flags: str, backend: str = SMTP, **settings: Any
+) -> Any:
+    env = {
+        "DJANGO_SETTINGS_MODULE": "tests.mail.settings",
+        "MAIL_PORT": str(server.port),
+        "MAIL_BACKEND": backend,
+    }
+    return harness.worker(*flags, env=env, settings=settings)
 
 
 def request_password_reset() -> int:
@@ -100,6 +106,54 @@ def test_slots_keep_their_connections_and_quit_at_shutdown(
     assert [[each["Subject"]] for each in server.messages] == [each.rcpt_tos for each in server.envelopes]
     assert list(server.copies.values()) == [1] * 20
     assert server.quit_count == server.connection_count <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "backend"),
+    [("threads", SMTP), ("processes", SMTP), ("processes", "tests.mail.backends.ClosingBackend")],
+)
+def test_shutdown_during_a_slow_quit_sends_no_second_copy(
+    harness: ProcessHarness, server: MailServer, pool: str, backend: str
+) -> None:
+    EmailMessage("Hi", to=["ada@example.com"]).send()
+    server.stalls_at_quit = True
+    server.start()
+    worker = start_worker(harness, server, "--pool", pool, "--shutdown-timeout", "0.2", backend=backend)
+    harness.wait(lambda: server.quit_count == 1, "the job waits for the reply to QUIT")
+    worker.stop()
+    worker.wait(30)
+    server.stalls_at_quit = False
+    start_worker(harness, server, "--pool", pool, backend=backend)
+    harness.wait_all_done(1)
+    assert server.copies == {"ada@example.com": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", [SMTP, "tests.mail.backends.OpaqueBackend"])
+@pytest.mark.parametrize("generation", [0, 1], ids=["first claim", "later claim"])
+def test_emails_hold_no_pooled_connection_while_they_wait(
+    harness: ProcessHarness, server: MailServer, backend: str, generation: int
+) -> None:
+    for number in range(3):
+        EmailMessage("Hi", to=[f"{number}@example.com"]).send()
+    Job.objects.update(generation=generation)
+    server.before_confirming = "stall"
+    server.start()
+    worker = start_worker(
+        harness,
+        server,
+        *("--pool", "threads", "--concurrency", "4"),
+        backend=backend,
+        database={"CONN_MAX_AGE": 0},
+        options={"pool": {"min_size": 2, "max_size": 2}},
+    )
+    harness.wait(lambda: len(server.envelopes) == 3, "more emails wait than the pool has connections", 15)
+    server.before_confirming = None
+    EmailMessage("Hi", to=["ada@example.com"]).send()
+    harness.wait(lambda: harness.states() == {"running": 3, "done": 1}, "another job is done")
+    assert not Failure.objects.exists()
+    worker.kill()
 
 
 @pytest.mark.slow
