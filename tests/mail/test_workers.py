@@ -98,11 +98,15 @@ def test_slots_keep_their_connections_and_quit_at_shutdown(
 ) -> None:
     for number in range(20):
         EmailMessage(f"{number}@example.com", to=[f"{number}@example.com"]).send()
+    EmailMessage("Last", to=["last@example.com"]).send()
     server.start()
-    worker = start_worker(harness, server, "--concurrency", "2", *flags.split())
-    harness.wait_all_done(20)
-    worker.stop()
-    assert worker.wait(30) == 0
+    # The locked job stays next in line. Otherwise, the last jobs would rightly close their connections.
+    with harness.connect() as session, session.transaction():
+        session.execute("SELECT FROM django_pgqueue_job ORDER BY id DESC LIMIT 1 FOR UPDATE")
+        worker = start_worker(harness, server, "--concurrency", "2", *flags.split())
+        harness.wait(lambda: harness.states() == {"done": 20, "ready": 1}, "the other jobs are done")
+        worker.stop()
+        assert worker.wait(30) == 0
     assert [[each["Subject"]] for each in server.messages] == [each.rcpt_tos for each in server.envelopes]
     assert list(server.copies.values()) == [1] * 20
     assert server.quit_count == server.connection_count <= 2
