@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import unquote
@@ -54,7 +54,7 @@ def redact_secrets(value: Any) -> Any:
 
     Nested values are included, and so are URLs that are keys.
     """
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return _redact_dict(value)
     if isinstance(value, list):
         return [redact_secrets(item) for item in value]
@@ -63,7 +63,7 @@ def redact_secrets(value: Any) -> Any:
     return value
 
 
-def _redact_dict(value: dict[str, Any]) -> dict[str, Any]:
+def _redact_dict(value: Mapping[str, Any]) -> dict[str, Any]:
     result: dict[str, Any] = {}
     last_numbers: dict[str, int] = {}
     for name, item in value.items():

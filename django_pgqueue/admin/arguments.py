@@ -77,7 +77,7 @@ def format_value(value: Any) -> str:
         return f'"{value}"'
     if isinstance(value, list):
         return f"[{', '.join([format_value(item) for item in value])}]"
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         items = [f'"{name}": {format_value(item)}' for name, item in value.items()]
         return f"{{{', '.join(items)}}}"
     return str(value)

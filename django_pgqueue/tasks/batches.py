@@ -14,7 +14,7 @@ from ..exceptions import InvalidPayload
 
 MAX_HELD_JOBS = 1_000_000
 MAX_HELD_BYTES = 512 * 1024**2
-_CONTAINERS = (dict, list, tuple, set)
+_CONTAINERS = (dict, frozendict, list, tuple, set, frozenset)
 # Remembering the ID of a smaller value would take about as much memory as the value.
 _MAX_UNTRACKED_BYTES = 100
 
@@ -53,10 +53,11 @@ class HeldPayloads:
                     continue
                 self._counted_ids.add(id(value))
             size += value_size
-            if isinstance(value, _CONTAINERS):
-                stack += value.values() if isinstance(value, dict) else value
-            if isinstance(value, dict):  # Short keys are usually literals, which all the steps share.
+            if isinstance(value, dict | frozendict):
+                stack += value.values()  # Short keys are usually literals, which all the steps share.
                 stack += (key for key in value if sys.getsizeof(key) > _MAX_UNTRACKED_BYTES)
+            elif isinstance(value, _CONTAINERS):
+                stack += value
         self._add_bytes(size)
 
     def _add_bytes(self, size: int) -> None:

@@ -118,7 +118,7 @@ class _Reader:
         if issubclass(kind, dict):
             items = sorted(((read(key), item) for key, item in dict.items(value)), key=lambda pair: pair[0])
             return _hash("dict", b"".join([key + read(item) for key, item in items]))
-        if kind is MappingProxyType:
+        if issubclass(kind, MappingProxyType | frozendict):
             return read(dict(value))
         if kind is range:
             return _hash("range", read([value.start, value.stop, value.step]))
