@@ -7,7 +7,7 @@ job covers an early start even if the caller never gets to check for one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -15,9 +15,13 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.tasks import task_backends
 
+from ..current_job import CURRENT_JOB
 from ..db.connections import log_callback_errors
 from ..db.notify import notify_workers_after_commit
 from ..db.sql import HOLDS_UNIQUE_KEY, ROW_IS_UNCOMMITTED, fetch_all, fetch_dicts
+from ..serialization import decode_payload
+from ..tasks.arguments import bind_arguments
+from ..tasks.registry import find_task
 from .enqueue_request import (
     PER_JOB_FIELDS,
     REQUEST_EXPIRES_AT,
@@ -112,6 +116,9 @@ def find_or_replace_duplicates(
         return jobs_by_key
     rows = fetch_dicts(SELECT_KEY_HOLDERS, build_batch_enqueue_params([*remaining.values()]), using)
     holders = [DuplicateJob(**row) for row in rows]
+    for holder in holders:
+        same_key = (request for request in requests if request.unique_key == holder.unique_key)
+        refuse_lost_own_work(holder.job_id, same_key, using=using)
     if expired_keys := {holder.unique_key for holder in holders if holder.is_expired}:
         if not exclusive:
             raise ExclusiveLockRequired
@@ -126,6 +133,20 @@ def find_or_replace_duplicates(
         for holder in duplicates
         if holder.job_id not in unfit_ids
     )
+
+
+def refuse_lost_own_work(holder_id: int, duplicates: Iterable[EnqueueRequest], *, using: str) -> None:
+    """Raise DoNotRetry if the key's holder is the calling job, and a duplicate is delayed or has other arguments."""
+    job = CURRENT_JOB.get()
+    if job is None or (job.lease.job_id, job.using) != (holder_id, using):
+        return
+    for request in duplicates:
+        if request.task != job.lease.task:  # The job of another backend can have the same ID.
+            return
+        task = find_task(request.task)
+        own, new = (bind_arguments(task, *decode_payload(each.payload)) for each in (job.lease, request))
+        is_delayed = request.delay or (request.run_after and request.run_after > datetime.now(UTC))
+        job.usage.check_own_duplicate(own, new, is_delayed=bool(is_delayed))
 
 
 def _prevent_loss_of_deduplicated_requests(

@@ -175,9 +175,9 @@ def order_in_other_database(number: str) -> None:
 
 
 @task
-def reenqueue_itself(left: int) -> None:
+def reenqueue_itself(number: int) -> None:
     """Enqueue a job with this job's unique key, then close all database connections."""
-    log.append(reenqueue_itself.using(unique_key="one").enqueue(left - 1).id)
+    log.append(reenqueue_itself.using(unique_key="one").enqueue(number).id)
     connections.close_all()
     close_old_connections()
 
