@@ -32,6 +32,6 @@ def work(context: JobContext, seconds: float = 0, key: str | None = None) -> Non
             time.sleep(0.05)
     finally:
         if key and not Job.objects.get(pk=context.job_id).unique_until_start:
-            work.using(unique_key=key, queue_name=options.queue_name).enqueue()
+            work.using(unique_key=key, queue_name=options.queue_name).enqueue(seconds, key)
         claimed = context.task_result.last_attempted_at.timestamp()
         note("attempt", job=context.job_id, claimed=claimed, started=started, ended=time.time())
