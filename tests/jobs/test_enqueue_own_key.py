@@ -117,3 +117,19 @@ def test_refused_enqueue_many_inserts_no_job() -> None:
     crawl_sites.enqueue("b", 1)
     run_jobs()
     assert Job.objects.get().state == "failed"
+
+
+@pytest.fixture
+def immediate(settings: Any) -> None:
+    settings.TASKS = {"default": {"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}
+    pages.clear()
+
+
+@pytest.mark.parametrize("how", REFUSED)
+def test_immediate_backend_refuses_the_same_duplicates(immediate: None, how: str) -> None:
+    assert_refused(crawl.enqueue(how))
+
+
+@pytest.mark.parametrize("how", [*ABSORBED, *ENQUEUED])
+def test_immediate_backend_accepts_the_same_duplicates(immediate: None, how: str) -> None:
+    assert (crawl.enqueue(how).status, pages) == ("SUCCESSFUL", [1] if how in ABSORBED else [1, 2])
