@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 from django.db import connection
+from django.db.models import JSONNull
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
@@ -328,6 +329,23 @@ def test_event_retention_is_independent_of_job():
     assert Event.objects.count() == 6
     assert prune_events() == 3
     assert remaining_event_ids() == recent
+
+
+def test_retry_event_is_kept_until_its_job_has_finished():
+    waiting, (done,) = new_job(), insert_finished_jobs("done", DAY)
+    kept = create_events(20 * DAY, job_id=waiting)
+    create_events(20 * DAY, job_id=done)
+    Event.objects.update(kind="retried")
+    create_events(15 * DAY, job_id=waiting)
+    assert (prune_events(), remaining_event_ids()) == (2, kept)
+
+
+def test_job_is_not_pruned_while_its_result_is_pending():
+    insert_finished_jobs("done", 2 * DAY)
+    Job.objects.update(result=JSONNull(), result_pending_until=Now() + DAY)
+    assert prune() == 0
+    Job.objects.update(result_pending_until=Now())
+    assert prune() == 1
 
 
 def test_events_are_kept_forever_if_retention_is_none():
