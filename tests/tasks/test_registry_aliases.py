@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import sys
+from datetime import timedelta
 from types import ModuleType
+from typing import Any
 
 import pytest
 from django.tasks.exceptions import InvalidTask
 
-from django_pgqueue import task
+from django_pgqueue import Limit, Rate, task
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.models import Job
-from django_pgqueue.tasks import registry
+from django_pgqueue.tasks import limits, registry
 from tests.worker.batches import run_worker
 
 OLD_PATH = "tests.old_home.send"
@@ -80,6 +82,47 @@ def test_alias_shadowing_another_task_fails_system_check(no_aliases: None, monke
     (error,) = check_queue_configuration()
     assert error.id == "django_pgqueue.E012"
     assert f"{__name__}.first" in error.msg and "old_home_of_tasks.send" in error.msg
+
+
+def deliver(shop: str, event: str) -> None: ...
+
+
+def get_shop(shop: str, event: str) -> str:
+    return shop
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"concurrency": 1},
+        {"ordered": True},
+        {"limit": "shop-{shop}", "ordered": True, "rate": Rate(100, per=timedelta(minutes=1), burst=5)},
+        {"limit": "{shop}-{event}", "concurrency": 2},
+        {"limit": get_shop, "rate": Rate(2)},
+    ],
+)
+def test_renamed_task_with_its_own_limit_fails_check_that_prints_the_limit_to_use(
+    options: dict[str, Any], no_aliases: None, monkeypatch
+) -> None:
+    for name in ("_SHARED_LIMITS", "_OWN_LIMITS"):
+        monkeypatch.setattr(limits, name, {})
+    func, call = deliver, (["a-b", "c"], {})
+    with monkeypatch.context() as before_rename:
+        before_rename.setattr(func, "__module__", "tests.old_home")
+        old_rule = limits.get_limit_rule(task(**options)(func), *call)
+    limits._OWN_LIMITS.clear()
+
+    aliases = ["tests.old_home.deliver"]
+    monkeypatch.setitem(globals(), "deliver", task(aliases=aliases, **options)(func))
+    (error,) = check_queue_configuration()
+    assert (error.id, error.is_serious()) == ("django_pgqueue.E015", True)
+
+    code = str(error.hint).partition("limit=")[2].partition(". ")[0]
+    limit = eval(code, {"Limit": Limit, "Rate": Rate, "timedelta": timedelta, "get_shop": get_shop})
+    globals()["deliver"] = fixed = task(aliases=aliases, limit=limit)(func)
+    assert check_queue_configuration() == []
+    assert old_rule is not None and limits.get_limit_rule(fixed, *call) == old_rule
+    assert limits.find_declared_rules([old_rule.key]) == [old_rule]
 
 
 def test_aliases_default_to_empty() -> None:
