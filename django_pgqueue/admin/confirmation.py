@@ -28,6 +28,7 @@ from ..db.routing import get_queue_database
 from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
+from ..monitoring.keys import mask_job_keys
 from ..monitoring.overview import fetch_queue_overviews
 from ..operations import queue_has_worker
 from ..operations.jobs import validate_and_build_move_operation
@@ -35,7 +36,7 @@ from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
 from . import display
 from .arguments import format_listed_arguments
-from .base import ReadOnlyAdmin, describe_change
+from .base import ReadOnlyAdmin, describe_change, get_job_redactor
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
@@ -219,13 +220,15 @@ def render_confirmation_page(
     if jobs:
         hidden[CONFIRMED_JOBS_FIELD] = encode_jobs(jobs, CONFIRMED_JOBS_FIELD)
         queryset = Job.objects.using(get_queue_database()).filter(pk__in=ids)
-        rows: list[Any] = list(queryset.values_list("task", "limit_key", named=True))
+        rows: list[Any] = list(queryset.values_list("pk", "task", "limit_key", named=True))
+        counts = Counter(row.limit_key for row in rows if row.limit_key)
+        job_ids = {row.limit_key: row.pk for row in rows}
+        listed = [(job_ids[key], key) for key, _count in counts.most_common(MAX_COUNT_ROWS)]
+        shown = mask_job_keys(listed, using=queryset.db, redact=get_job_redactor(model_admin.admin_site))
         summary = {
             "filters": filters,
             "task_counts": _format_counts(Counter(row.task for row in rows), _("Other tasks")),
-            "limit_counts": _format_counts(
-                Counter(row.limit_key for row in rows if row.limit_key), _("Other limits")
-            ),
+            "limit_counts": _format_counts(counts, _("Other limits"), names=shown),
             "sample_jobs": _fetch_sample_jobs(model_admin.admin_site, request, sorted(ids)),
         }
     elif select_across:
@@ -251,8 +254,11 @@ def render_confirmation_page(
     return TemplateResponse(request, "admin/django_pgqueue/action_confirmation.html", context)
 
 
-def _format_counts(counts: Counter[str], rest_label: str) -> list[tuple[str, str]]:
+def _format_counts(counts: Counter[str], rest_label: str, names: Sequence[str] = ()) -> list[tuple[str, str]]:
+    """Return the largest counts and the sum of the others. `names` replaces the names of the former."""
     rows = counts.most_common(MAX_COUNT_ROWS)
+    if names:
+        rows = [(name, count) for name, (_key, count) in zip(names, rows, strict=True)]
     if rest := counts.total() - sum(count for _name, count in rows):
         rows.append((rest_label, rest))
     return [(name, format_number(count)) for name, count in rows]

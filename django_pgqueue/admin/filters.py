@@ -23,6 +23,7 @@ from ..models import Failure, Worker
 from ..models.failure import match_last_failure
 from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name, match_workflow
 from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
+from ..monitoring.keys import unmask_limit_key
 from ..monitoring.queues import get_configured_queue_names
 from .page_state import get_page_state
 
@@ -295,13 +296,21 @@ class LimitKeyFilter(ChoiceFilter):
         value = self.value()
         return [(value, value)] if value else []
 
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Filter by the key, which may be masked."""
+        if not (value := self.value()):
+            return queryset
+        try:
+            return queryset.filter(limit_key=unmask_limit_key(value, using=queryset.db))
+        except ValueError:
+            return queryset.none()
+
 
 class BlockingLimitFilter(LimitKeyFilter):
     """Filter to the jobs that a limit counts as blocked."""
 
     title = _("blocked by limit")
     parameter_name = "blocked_by"
-    column = "limit_key"
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Leave out the workflow steps that have the limit's key, but still wait for their prerequisites."""

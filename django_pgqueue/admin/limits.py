@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
 from django.db.models import Model, Q, QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -21,19 +25,22 @@ from ..formatting import format_duration
 from ..models import LimitState
 from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
+from ..monitoring.keys import build_key_mask, mask_limit_keys, unmask_limit_key
 from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
 from ..monitoring.stalls import fetch_stalled_limits
 from ..operations.limits import save_limit_overrides
 from ..parsing import parse_rate
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
-from .base import ChangeTrackingModelForm
+from .base import ChangeTrackingModelForm, get_job_redactor
 from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
 if TYPE_CHECKING:
     from .rows import LimitRow
+
+MAX_SEARCHED_KEYS = 10_000
 
 
 @admin.display(description=gettext_lazy("key"))
@@ -46,7 +53,7 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     """Return the variant and the label of the limit's badge, and a sentence that explains its state."""
     status = limit.status
     if limit.stall is not None:
-        return "failed", _("stalled"), describe_stalled_limit(limit.stall)
+        return "failed", _("stalled"), describe_stalled_limit(limit.stall, limit.shown_key)
     if status.concurrency == 0:
         return "scheduled", _("paused"), _("The concurrency is 0, so no job is unblocked.")
     if status.paused_for is not None:
@@ -81,7 +88,7 @@ def blocked_job_count(limit: LimitRow) -> str:
     """Show the number of jobs blocked by the limit, as a link to those jobs."""
     if limit.blocked.value == 0:
         return "0"
-    url = display.admin_url("job_changelist", blocked_by=limit.key, state=State.BLOCKED.value)
+    url = display.admin_url("job_changelist", blocked_by=limit.shown_key, state=State.BLOCKED.value)
     return display.render_link(url, str(limit.blocked), css_class="pgqueue-count")
 
 
@@ -271,10 +278,10 @@ class LimitAdmin(StatusPageAdmin):
         if obj.status.is_ordered:
             counts.append(first_job_in_line)
         return StatusPage(
-            title=_("Limit %(key)s") % {"key": obj.key},
+            title=_("Limit %(key)s") % {"key": obj.shown_key},
             badge=limit_state(obj),
             summary=[_classify_limit(obj)[2]],
-            jobs_url=display.admin_url("job_changelist", limit_key=obj.key),
+            jobs_url=display.admin_url("job_changelist", limit_key=obj.shown_key),
             details=render_details(obj, [*counts, effective_limit, declared_limit, overridden_by]),
         )
 
@@ -288,14 +295,76 @@ class LimitAdmin(StatusPageAdmin):
 
     def prepare_changelist_rows(self, request: HttpRequest, ids: list[Any]) -> list[LimitRow]:
         """Fetch one page of limits, and set `status` on each to its current job counts and settings."""
-        return _attach_status_to_limits(super().prepare_changelist_rows(request, ids))
+        limits = _attach_status_to_limits(super().prepare_changelist_rows(request, ids), self.admin_site)
+        return [_copy_with_shown_key(limit) for limit in limits]
+
+    def response_action(
+        self, request: HttpRequest, queryset: QuerySet[Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run one of the project's actions. The checkboxes have the keys as they are shown."""
+        data = request.POST.copy()
+        data.setlist(ACTION_CHECKBOX_NAME, [*map(_unmask_key, data.getlist(ACTION_CHECKBOX_NAME))])
+        request.POST = data  # type: ignore[assignment]
+        return super().response_action(request, queryset, *args, **kwargs)
+
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> HttpResponse:
+        """Render the limit's page, whose links have the key as it is shown."""
+        context["original"] = _copy_with_shown_key(context["original"])
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def log_change(self, request: HttpRequest, obj: LimitRow, message: Any) -> Any:
+        """Record a change under the key as it is shown."""
+        return super().log_change(request, _copy_with_shown_key(obj), message)
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> LimitRow | None:
         """Return the limit with its status attached, or None if it does not exist."""
-        limit = super().get_object(request, object_id, from_field)
-        return limit and _attach_status_to_limits([limit])[0]
+        limit = super().get_object(request, _unmask_key(object_id), from_field)
+        return limit and _attach_status_to_limits([limit], self.admin_site)[0]
+
+    def get_search_results(
+        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
+    ) -> tuple[QuerySet[Any], bool]:
+        """Search the keys as they are shown, so that a masked key cannot be guessed piece by piece."""
+        if not (term := search_term.strip()):
+            return queryset, False
+        matches, _has_duplicates = super().get_search_results(request, queryset, term)
+        keys = list(matches.values_list("pk", flat=True)[:MAX_SEARCHED_KEYS])
+        shown_keys = mask_limit_keys(keys, using=queryset.db, redact=get_job_redactor(self.admin_site))
+        words = term.lower().split()
+        found = [
+            key
+            for key, shown in zip(keys, shown_keys, strict=True)
+            if shown == key or all(word in shown.lower() for word in words)
+        ]
+        return queryset.filter(pk__in=[_unmask_key(term), *found]), False
+
+    def history_view(
+        self, request: HttpRequest, object_id: str, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show the limit's changes, whether or not its key was masked when they were made."""
+        response = super().history_view(request, object_id, extra_context)
+        if isinstance(response, TemplateResponse) and (context := response.context_data):
+            key = context["object"].key
+            entries = LogEntry.objects.filter(
+                Q(object_id=key) | Q(object_id__endswith=build_key_mask(key)),
+                content_type__app_label=self.opts.app_label,
+                content_type__model=self.opts.model_name,
+            )
+            paginator = self.get_paginator(
+                request, entries.select_related("user").order_by("action_time"), 100
+            )
+            page = paginator.get_page(request.GET.get(context["page_var"]))
+            context.update(
+                object=_copy_with_shown_key(context["object"]),
+                action_list=page,
+                page_range=paginator.get_elided_page_range(page.number),
+                pagination_required=paginator.num_pages > 1,
+            )
+        return response
 
     def save_model(
         self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
@@ -305,15 +374,32 @@ class LimitAdmin(StatusPageAdmin):
             save_limit_overrides(obj.key, changes, by=request.user.get_username())
 
 
-def _attach_status_to_limits(limits: list[LimitRow]) -> list[LimitRow]:
+def _copy_with_shown_key(limit: LimitRow) -> LimitRow:
+    """Return a copy for the parts of Django that put the primary key in a page. Permission hooks get the original."""
+    shown = copy(limit)
+    shown.key = limit.shown_key
+    return shown
+
+
+def _unmask_key(text: str) -> str:
+    try:
+        return unmask_limit_key(text, using=get_queue_database())
+    except ValueError:
+        return text
+
+
+def _attach_status_to_limits(limits: list[LimitRow], site: admin.AdminSite) -> list[LimitRow]:
     keys, using = [limit.key for limit in limits], get_queue_database()
     counted, stalled = [], []
     with give_up_on_slow_count(using):
         stalled = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=using)
         counted = limit_status(keys, using=using)
     stalls = {stall.key: stall for stall in stalled}
-    for limit, status in zip(limits, counted or fetch_limit_settings(keys, using=using), strict=True):
+    statuses = counted or fetch_limit_settings(keys, using=using)
+    shown_keys = mask_limit_keys(keys, using=using, redact=get_job_redactor(site))
+    for limit, status, shown_key in zip(limits, statuses, shown_keys, strict=True):
         limit.status, limit.stall = status, stalls.get(limit.key)
+        limit.shown_key = shown_key
         # Decide this now, because an invalid form changes the instance.
         limit.is_overridden = limit.has_overrides
         limit.active = CappedCount(status.active if counted else None)

@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from datetime import datetime
+    from typing import Any
 
     from ..models import Failure, Job, LimitState, Queue, Schedule
     from ..monitoring.counts import CappedCount
@@ -45,16 +47,19 @@ if TYPE_CHECKING:
         has_worker: bool
         has_live_worker: bool
         is_queue_paused: bool
+        redact: Callable[[Any], Any]  # Only on the job's page, whose fields need it to mask the keys.
         # Only in the change list, from `JobAdmin.annotate_changelist_queryset()`:
         payload_text: str | None
         last_error: dict[str, str] | None  # Absent unless the user can view failures.
         postponement_error: str | None  # Absent unless the user can view events.
         rejected_completions: int  # Absent unless the user can view rejections.
         arguments_text: str  # Set by `JobChangeList.get_results()`.
+        shown_limit_key: str  # Likewise, if the job is blocked.
 
     class LimitRow(Row, LimitState):
         """A limit from `_attach_status_to_limits()`."""
 
+        shown_key: str
         status: LimitStatus
         is_overridden: bool
         stall: StalledConcurrencyLimit | None

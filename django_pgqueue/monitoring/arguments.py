@@ -42,7 +42,7 @@ class JobValueReader:
     ) -> None:
         self._trust_keywords = trust_keywords  # Whether to show the keyword arguments of an unknown task.
         self._redact = redact
-        self._find_task = cache(find_task_or_none)
+        self.find_task = cache(find_task_or_none)
 
     def read(self, text: str, *, task: str | None = None) -> Any:
         """Return the redacted value. Pass the job's `task` for a payload. Deep nesting raises RecursionError."""
@@ -62,14 +62,17 @@ class JobValueReader:
 
     def may_have_parameter(self, task: str, name: str) -> bool:
         """Return whether the task has a parameter with this name, or this process does not know the task."""
-        found = self._find_task(task)
+        found = self.find_task(task)
         return found is None or name in get_parameters(found)
 
     def _name_arguments(self, task: str, payload: Any) -> Any:
         callback = payload.get("on_failure") if isinstance(payload, dict) else None
         if isinstance(callback, dict) and isinstance(callback.get("task"), str) and "payload" in callback:
             callback["payload"] = self._name_arguments(callback["task"], callback["payload"])
-        return hide_and_name_arguments(task, payload, self._find_task, trust_keywords=self._trust_keywords)
+        match payload:
+            case {"using": {"limit": str()} as options}:  # A copy of the limit key, which `keys` may mask.
+                options["limit"] = REDACTED
+        return hide_and_name_arguments(task, payload, self.find_task, trust_keywords=self._trust_keywords)
 
 
 class StoredJob(NamedTuple):

@@ -20,6 +20,7 @@ from .ages import JobWithAge, format_age
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
+from .keys import mask_limit_keys
 from .postponed import PostponedTask
 from .queues import QueueStatus, format_job_count
 from .stalls import ScheduleHealth, StalledConcurrencyLimit, fetch_unused_rate_limits
@@ -399,7 +400,8 @@ def _find_unused_rate_problems(
         and queue.status.blocked
         and not _is_at_concurrency_limit(queue.status)
     ]
-    for limit in fetch_unused_rate_limits(names, thresholds.behind_after, using=using) if names else ():
+    limits = fetch_unused_rate_limits(names, thresholds.behind_after, using=using) if names else []
+    for limit, key in zip(limits, mask_limit_keys([each.key for each in limits], using=using), strict=True):
         text = ngettext(
             "Rate limit %(key)s is underused, because no slot is free for queue %(queue)s; %(count)s job waits",
             "Rate limit %(key)s is underused, because no slot is free for queue %(queue)s; %(count)s jobs wait",
@@ -409,8 +411,8 @@ def _find_unused_rate_problems(
         yield Problem(
             severity=Severity.WARNING,
             kind=UNUSED_RATE,
-            subject=limit.key,
-            text=text % {"key": limit.key, "queue": limit.oldest_ready.queue, "count": count},
+            subject=key,
+            text=text % {"key": key, "queue": limit.oldest_ready.queue, "count": count},
             hint=_("start more workers, or give them a higher --concurrency"),
             job_id=limit.oldest_ready.job_id,
         )
@@ -489,12 +491,13 @@ def find_hung_job_problems(
     hung_jobs: Sequence[JobWithAge], stalled_limits: Sequence[StalledConcurrencyLimit], *, using: str
 ) -> Iterator[Problem]:
     """Yield a warning for each concurrency limit that hung jobs use up, and for each other hung job."""
-    for limit in stalled_limits:
+    keys = mask_limit_keys([limit.key for limit in stalled_limits], using=using)
+    for limit, key in zip(stalled_limits, keys, strict=True):
         yield Problem(
             severity=Severity.WARNING,
             kind=STALLED_LIMIT,
-            subject=limit.key,
-            text=describe_stalled_limit(limit),
+            subject=key,
+            text=describe_stalled_limit(limit, key),
             hint=_suggest_fix_for_stalled_limit(limit, using),
             job_id=limit.longest_running.job_id,
         )
@@ -521,7 +524,7 @@ def _suggest_fix_for_stalled_limit(limit: StalledConcurrencyLimit, using: str) -
     }
 
 
-def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:
+def describe_stalled_limit(limit: StalledConcurrencyLimit, shown_key: str) -> str:
     """Return a translated sentence that names the job that has occupied the limit for the longest time."""
     return ngettext(
         "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
@@ -529,7 +532,7 @@ def describe_stalled_limit(limit: StalledConcurrencyLimit) -> str:
         limit.blocked,
     ) % {
         "job": limit.longest_running.job_id,
-        "key": limit.key,
+        "key": shown_key,
         "time": format_duration(limit.longest_running.age),
         "count": CappedCount.from_limited_count(limit.blocked),
     }

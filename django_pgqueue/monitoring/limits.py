@@ -13,6 +13,7 @@ from ..db.sql import fetch_dicts
 from ..formatting import format_number
 from ..policies.limits import EFFECTIVE_LIMITS, IS_LIMIT_PAUSED
 from .counts import count_jobs_by_limit
+from .keys import unmask_limit_key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,16 +124,20 @@ def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[Li
     The cost grows with the number of jobs that the limits block.
 
     Args:
-        keys: The limit keys.
+        keys: The limit keys, which may be masked.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
         A list with one `LimitStatus` per key, in the order of `keys`. `is_known` is false for a key that has
         no stored limit.
+
+    Raises:
+        ValueError: If no limit or job has a masked key.
     """
     using = get_queue_database(using)
-    jobs = count_jobs_by_limit(keys, using=using)
+    stored_keys = [unmask_limit_key(key, using=using) for key in keys]
+    jobs = count_jobs_by_limit(stored_keys, using=using)
     return [
-        replace(limit, active=jobs[limit.key]["active"], blocked=jobs[limit.key]["blocked"])
-        for limit in fetch_limit_settings(keys, using=using)
+        replace(limit, key=key, active=jobs[limit.key]["active"], blocked=jobs[limit.key]["blocked"])
+        for key, limit in zip(keys, fetch_limit_settings(stored_keys, using=using), strict=True)
     ]

@@ -72,8 +72,8 @@ def check_sensitive_arguments(task: PgTask[..., Any], **key_rules: object) -> No
     for option, rule in key_rules.items():
         if isinstance(rule, str) and (names := _select_sensitive(task, get_placeholder_names(rule))):
             raise InvalidTask(
-                f"{option}={rule!r} would reveal {names[0]}, a sensitive argument of {task.name}, because keys are"
-                " never hidden. Build the key from another argument, such as an ID."
+                f"{option}={rule!r} would reveal {names[0]}, a sensitive argument of {task.name}, because a key is"
+                " copied to notifications and to the limit's row. Build the key from another argument, such as an ID."
             )
 
 

@@ -32,6 +32,11 @@ def remove_schema_from_key(key: str) -> str:
     return key if _get_current_schema() is None else _SCHEMA_PREFIX.sub("", key)
 
 
+def get_schema_prefix(key: str) -> str:
+    """Return the text that `add_schema_to_key()` may have put before a stored unique key, in any schema."""
+    return key.removesuffix(_SCHEMA_PREFIX.sub("", key))
+
+
 def _get_current_schema() -> str | None:
     """Return the current tenant's schema, "" for the public schema, or None if the project has no tenants."""
     if utils := sys.modules.get("django_tenants.utils"):

@@ -49,6 +49,7 @@ def test_links_to_objects_and_form_actions_keep_the_database(admin_client, job_i
 def test_links_to_filtered_jobs_keep_the_database(admin_client):
     Queue.objects.using("other").create(name="a", concurrency=1)
     LimitState.objects.using("other").create(key="a", concurrency=1)
+    Job.objects.using("other").create(task="t", state="blocked", limit_key="a")
     Worker.objects.using("other").create(id="a", host="h", pid=1, concurrency=1)
     for model, parameter in {"queue": "queue", "limitstate": "limit_key", "worker": "worker"}.items():
         html = admin_client.get(f"{APP}{model}/a/change/?database=other").text

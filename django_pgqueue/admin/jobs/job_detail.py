@@ -41,7 +41,9 @@ from ...monitoring.history import (
     fetch_job_with_history_fields,
     format_timestamp,
 )
+from ...monitoring.keys import mask_job_keys
 from ...monitoring.workflows import StageProgress, get_workflow_progress
+from ...redaction import redact_secrets
 from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import EMPTY_VALUE, admin_url, render_link, truncate
@@ -76,6 +78,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
 
     The context is empty if the job was deleted while the page was loading.
     """
+    job.redact = redact
     using = get_queue_database()
     row = fetch_job_with_history_fields(job.pk, using=using, **_build_json_size_and_text_annotations())
     if row is None:
@@ -86,6 +89,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         rejections=display.current_user_can_view("rejection"),
         events=display.current_user_can_view("event"),
         using=using,
+        redact=redact,
     )
     titles = {"payload": _("Arguments"), "result": _("Result"), "headers": _("Headers")}
     is_in_workflow = row.has_needs or job.has_dependents
@@ -260,9 +264,13 @@ def limit_key_link(job: Job) -> str:
     """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
     if job.limit_key is None:
         return EMPTY_VALUE
-    return render_link(
-        admin_url("job_changelist", limit_key=job.limit_key), display.render_name(job.limit_key)
-    )
+    key = _mask_key(job, job.limit_key)
+    return render_link(admin_url("job_changelist", limit_key=key), display.render_name(key))
+
+
+def _mask_key(job: Job, key: str) -> str:
+    redact = getattr(job, "redact", redact_secrets)
+    return mask_job_keys([(job.pk, key)], using=get_queue_database(), redact=redact)[0]
 
 
 @admin.display(description=gettext_lazy("unique key"))
@@ -276,7 +284,9 @@ def unique_key(job: Job) -> str:
         return EMPTY_VALUE
     until = _("held until the job starts") if job.unique_until_start else _("held until the job finishes")
     html = format_html(
-        '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}', job.unique_key, until
+        '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}',
+        _mask_key(job, job.unique_key),
+        until,
     )
     holder = _find_other_job_with_unique_key(job)
     if holder is not None:

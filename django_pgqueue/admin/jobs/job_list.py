@@ -33,6 +33,7 @@ from ...models import Failure, Job
 from ...models.event import select_postponement
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
+from ...monitoring.keys import mask_key
 from .. import display, timeouts
 from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList
@@ -258,6 +259,8 @@ class JobChangeList(BoundedChangeList):
         reader = JobValueReader(self.model_admin.redact)
         for job in self.result_list:
             job.arguments_text = format_listed_arguments(job, reader)
+            if job.state == State.BLOCKED and job.limit_key:
+                job.shown_limit_key = mask_key(job.limit_key, job.task, job.payload_text, reader)
         get_page_state(request).job_list = self
 
     @property
@@ -416,7 +419,9 @@ def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     elif job.state == State.BLOCKED:
         yield (
             "blocked",
-            format_html(_("Waiting for the limit {}"), _render_shortened_line(job.limit_key or "")),
+            format_html(
+                _("Waiting for the limit {}"), _render_shortened_line(getattr(job, "shown_limit_key", ""))
+            ),
         )
 
 
