@@ -2,9 +2,11 @@
 
 from datetime import timedelta
 from functools import partial
+from io import StringIO
 
 import pytest
 import time_machine
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models import F
 from django.tasks.signals import task_finished
@@ -108,6 +110,18 @@ def test_error_after_the_block_is_recorded_and_only_reading_the_result_raises(ru
         _ = first.return_value
     assert independent.return_value == 1
     assert "after its complete() block" in reader.errors[0].traceback
+
+
+def test_explanation_follows_the_result():
+    def explain(result):
+        call_command("pgqueue", "jobs", "explain", result.id, stdout=(output := StringIO()))
+        return " ".join(output.getvalue().split())
+
+    results, job = pause_after_block()
+    assert "The result is pending until the task returns." in explain(results[0])
+    assert f"waiting for job {results[0].id} (running)" in explain(results.last)
+    save_outcome_batch([return_value(job, object())])
+    assert "failed after it had completed the job (TypeError). The result is lost" in explain(results[0])
 
 
 def test_receiver_gets_the_error_and_no_return_value():
