@@ -66,11 +66,12 @@ class SlotStatement:
         if not connection.settings_dict["ENGINE"].startswith("django."):
             connection.cursor().close()  # A backend such as that of django-tenants sets the search path here.
         literals = {param: _quote(params[param], raw) for param in self._params}
-        if session is not None:
-            session.record_use(raw)
-        if session is not None and session.can_use_prepared(raw):
+        if session is None:
+            return self._send(self._sql % literals, connection)
+        session.record_use()
+        if session.can_use_prepared(raw):
             return self._send_prepared(", ".join(literals.values()), connection, session)
-        return self._send(self._sql % literals, connection)
+        return self._send(self._sql % literals, connection, session.get_rename_sql(raw))
 
     def _send_prepared(self, arguments: str, connection: BaseDatabaseWrapper, session: Session) -> Any:
         try:
@@ -83,10 +84,10 @@ class SlotStatement:
             session.needs_reset = True  # The statement may or may not be prepared.
             raise
 
-    def _send(self, statement: str, connection: BaseDatabaseWrapper) -> Any:
+    def _send(self, statement: str, connection: BaseDatabaseWrapper, rename: str = "") -> Any:
         with connection.wrap_database_errors:
             reply = execute_interruptibly(
-                execute_in_transaction, self._prefix + statement, connection.connection
+                execute_in_transaction, rename + self._prefix + statement, connection.connection
             )
         return [reply.get_value(0, column) for column in range(reply.nfields)] if reply.ntuples else None
 

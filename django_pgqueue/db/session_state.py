@@ -31,6 +31,8 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from ..current_job import CURRENT_JOB
 from .driver import (
     RawConnection,
+    ServerBindingCursor,
+    StaleStatementRetryCursor,
     execute_in_transaction,
     execute_interruptibly,
     execute_raw,
@@ -187,19 +189,24 @@ class Session:
         self._client_settings = _get_client_settings(raw)
         self._restore_sql = _build_restore_sql(connection, settings)
         # Unlike a query, this still allows a SET TRANSACTION after it.
-        self._rename_sql = SQL("SET LOCAL application_name = {}").format(name).as_string(raw)
+        self._rename_sql = SQL("SET LOCAL application_name = {}; ").format(name).as_string(raw)
 
-    def record_use(self, raw: RawConnection) -> None:
-        """Note that a statement is about to run. Behind a pooler, name the transaction that it would begin."""
+    def record_use(self) -> None:
+        """Note that a statement is about to run."""
         self.is_used = True
         if (job := CURRENT_JOB.get()) is not None and job.connections is not None:
             job.connections.statement_count += 1
-        if not self.is_direct and is_begin_pending(raw) and not raw.pgconn.pipeline_status:
-            execute_interruptibly(execute_in_transaction, self._rename_sql, raw)
 
-    def record_statement(self, cursor: psycopg.Cursor[Any], statement: object, params: object = None) -> None:
-        """Like `record_use()`, for a statement that may change the session. `params` is None if they are unknown."""
-        self.record_use(cursor.connection)
+    def get_rename_sql(self, raw: RawConnection) -> str:
+        """Return the SQL that must precede the next statement, if that begins a transaction behind a pooler."""
+        needs_name = not self.is_direct and is_begin_pending(raw) and not raw.pgconn.pipeline_status
+        return self._rename_sql if needs_name else ""
+
+    def prepare_for(self, cursor: psycopg.Cursor[Any], statement: object, params: object = None) -> None:
+        """Name a new transaction, and note whether a statement may change the session. `params` may be unknown."""
+        self.record_use()
+        if rename := self.get_rename_sql(cursor.connection):
+            execute_interruptibly(execute_in_transaction, rename, cursor.connection)
         is_familiar = is_familiar_statement(statement)
         if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
             self.has_custom_setting = names_custom_setting(statement, params, cursor)
@@ -341,23 +348,30 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
 
 
 def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
+    if (
+        cursor_class is StaleStatementRetryCursor
+    ):  # Its retry must come first, because it restarts the transaction.
+        return type(
+            "WatchingCursor", (cursor_class, _build_watching_cursor(ServerBindingCursor, session)), {}
+        )
+
     class WatchingCursor(cursor_class):  # type: ignore[misc]
         def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Any:
-            session.record_statement(self, query, params)
+            session.prepare_for(self, query, params)
             return execute_interruptibly(super().execute, query, params, **kwargs)
 
         def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            session.record_statement(self, query)
+            session.prepare_for(self, query)
             return execute_interruptibly(super().executemany, query, *args, **kwargs)
 
         def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            session.record_statement(self, query)
+            session.prepare_for(self, query)
             with interruptible_query(query):
                 yield from super().stream(query, *args, **kwargs)
 
         @contextmanager
         def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-            session.record_statement(self, statement)
+            session.prepare_for(self, statement)
             with interruptible_query(statement), super().copy(statement, *args, **kwargs) as copy:
                 yield copy
 

@@ -186,7 +186,7 @@ def test_statements_of_the_queue_leave_session_unchanged(monkeypatch: pytest.Mon
         if CURRENT_TRACKER.get() is not None:  # Only jobs have a tracker.
             statements.append(statement)
 
-    monkeypatch.setattr(Session, "record_statement", record)
+    monkeypatch.setattr(Session, "prepare_for", record)
     result = use_the_queue.enqueue()
     run_worker("--concurrency", "1")
     result.refresh()

@@ -1,11 +1,15 @@
-"""Tests for `runworker --listen` behind a real PgBouncer."""
+"""Tests for a worker's notifications and transactions behind a real PgBouncer."""
 
 from collections.abc import Iterator
+from contextlib import closing
+from datetime import timedelta
 
 import pytest
+from django.db import connection
 
 from django_pgqueue import operations
 from django_pgqueue.db.notify import CHANNELS
+from django_pgqueue.db.sessions import configure_worker_connections
 from testproject.lab.pgbouncer import PGBOUNCER, PgBouncer
 from testproject.lab.target import Target
 from tests.support.harness import ProcessHarness, Worker
@@ -86,3 +90,41 @@ def test_every_job_finishes_if_the_worker_listens_in_transaction_mode(
     assert harness.count("django_pgqueue_failure") == 0
     worker.stop()
     assert worker.wait() == 0, worker.output
+
+
+@pytest.mark.parametrize("mode", ["transaction"])
+@pytest.mark.parametrize("block", ["complete", pytest.param("fence", marks=pytest.mark.nightly)])
+def test_block_reconnects_after_a_restart(harness: ProcessHarness, pgbouncer: PgBouncer, block: str) -> None:
+    harness.sql("DROP TABLE IF EXISTS written; CREATE TABLE written (job_id bigint)")
+    job = harness.enqueue("tests.integration.processes.reconnect_tasks.enter", block, max_attempts=1)
+    start_worker(harness, pgbouncer)
+    harness.wait_note("started", job)
+    pgbouncer.restart()
+    harness.open("enter")
+    harness.wait_state(job, "done")
+    assert harness.count("written") == 1
+
+
+@pytest.mark.parametrize("mode", ["session"])
+def test_stale_prepared_statement_is_retried_in_a_named_transaction(
+    harness: ProcessHarness, pgbouncer: PgBouncer
+) -> None:
+    def read_table() -> tuple[object, ...]:
+        pooled.set_autocommit(False)
+        with pooled.cursor() as cursor:
+            row = cursor.execute("SELECT current_setting('application_name'), * FROM shelf").fetchone()
+        pooled.commit()
+        return row
+
+    harness.sql("DROP TABLE IF EXISTS shelf; CREATE TABLE shelf AS SELECT 1 AS jars")
+    with (
+        configure_worker_connections(lease=timedelta(minutes=1), name="pgqueue w job"),
+        closing(connection.copy()) as pooled,
+    ):
+        pooled.settings_dict.update(
+            HOST=pgbouncer.target.params["host"], PORT=pgbouncer.target.params["port"]
+        )
+        pooled.settings_dict["OPTIONS"].update(server_side_binding=True, prepare_threshold=0)
+        assert read_table() == ("pgqueue w job *", 1)
+        harness.sql("ALTER TABLE shelf ADD tins int")
+        assert read_table() == ("pgqueue w job *", 1, None)
