@@ -7,7 +7,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 # A statement that sets the time itself keeps it. So does a worker that enables a schedule again after a deploy has
 # disabled it, because it decides itself whether an occurrence is still due.
 CREATE_TRIGGER = """
-    CREATE FUNCTION django_pgqueue_reset_next_run() RETURNS trigger LANGUAGE plpgsql AS
+    CREATE OR REPLACE FUNCTION django_pgqueue_reset_next_run() RETURNS trigger LANGUAGE plpgsql AS
         $$ BEGIN NEW.next_run_at := NULL; RETURN NEW; END $$;
     CREATE TRIGGER pgqueue_reset_next_run BEFORE UPDATE OF rule, time_zone, enabled ON django_pgqueue_schedule
     FOR EACH ROW WHEN (NEW.next_run_at = OLD.next_run_at AND (

@@ -221,9 +221,13 @@ def test_cancelled_workflow_does_not_grow_through_a_pending_result():
 
 
 def test_placeholder_of_the_previous_release_reads_as_none_and_briefly_holds_later_steps():
-    results, _ = pause_after_block()
+    results, job = pause_after_block()
     Job.objects.update(result_pending_until=None)
     assert (results[0].return_value, get_states()) == (None, ["done", "blocked"])
+    with pytest.raises(
+        LookupError, match="has not returned yet"
+    ):  # That release's workers unblock it anyway.
+        job.store.get_prerequisite_results(job.lease._replace(job_id=int(results.last.id)))
     Job.objects.update(finished_at=F("finished_at") - timedelta(seconds=30))
     assert get_states() == ["done", "ready"]
     run_jobs()

@@ -50,6 +50,15 @@ def test_later_step_waits_for_longer_than_a_lease(harness, pool, action, value):
     assert harness.wait_note("collected")["results"] == [value]
 
 
+def test_returned_workflow_survives_a_lost_connection(harness):
+    enqueue_chain(continue_after_block.s("workflow"))
+    worker = harness.worker("--lease", "30")
+    harness.wait_note("committed")
+    assert harness.terminate(worker, "job")
+    harness.open("resume")
+    assert harness.wait_note("collected")["results"] == [3]
+
+
 def test_crash_of_the_child_ends_pending_at_once(harness):
     results = enqueue_chain(continue_after_block.s("crash"))
     harness.open("resume")
