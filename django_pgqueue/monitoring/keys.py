@@ -33,6 +33,7 @@ from ..tasks.arguments import (
 )
 from ..tasks.limits import Limit, get_shared_limits
 from ..tasks.options import get_extra_options
+from ..tasks.parameter_names import get_parameters
 from ..tasks.registry import discover_tasks, find_imported_task, get_task_provider
 from ..tasks.tenants import get_schema_prefix
 from .arguments import MAX_BATCHED_PAYLOAD_CHARS, JobValueReader
@@ -58,33 +59,42 @@ def mask_limit_keys(
 ) -> list[str]:
     """Return each limit key as operators may see it."""
     job_ids = dict(fetch_all(JOBS_OF_LIMITS, {"keys": list(keys)}, using)) if keys else {}
-    return mask_job_keys([(job_ids[key] or 0, key) for key in keys], using=using, redact=redact)
+    return mask_job_keys([(job_ids[key], key) for key in keys], using=using, redact=redact)
 
 
 def mask_job_keys(
-    keys: Sequence[tuple[int, str]], *, using: str, redact: Callable[[Any], Any] = redact_secrets
+    keys: Sequence[tuple[int | None, str]], *, using: str, redact: Callable[[Any], Any] = redact_secrets
 ) -> list[str]:
     """Return each key as operators may see it. `keys` has pairs of a job's ID and its unique key or limit key."""
     if not keys:
         return []
     payload = build_payload_text_expression(max(MAX_READ_CHARS // len(keys), MAX_BATCHED_PAYLOAD_CHARS))
-    rows = Job.objects.using(using).filter(pk__in=[job_id for job_id, _key in keys]).annotate(text=payload)
+    rows = Job.objects.using(using).filter(pk__in=[pk for pk, _key in keys if pk]).annotate(text=payload)
     jobs = {
         job.pk: job for job in rows.values_list("pk", "task", "unique_key", "limit_key", "text", named=True)
     }
     reader = JobValueReader(redact)
     return [
         mask_key(key, job.task, job.text, reader, is_unique=key == job.unique_key)
-        if (job := jobs.get(job_id)) and key in (job.unique_key, job.limit_key)
-        else mask_key(key, None, None, reader)
+        if (job := jobs.get(job_id or 0)) and key in (job.unique_key, job.limit_key)
+        else mask_key(key, None, None, reader, is_unused=job_id is None)
         for job_id, key in keys
     ]
 
 
 def mask_key(
-    key: str, path: str | None, payload: str | None, reader: JobValueReader, *, is_unique: bool = False
+    key: str,
+    path: str | None,
+    payload: str | None,
+    reader: JobValueReader,
+    *,
+    is_unique: bool = False,
+    is_unused: bool = False,
 ) -> str:
-    """Return the key or its mask. `path` and `payload` belong to a job that has the key, if one was found."""
+    """Return the key or its mask. `path` and `payload` belong to a job that has the key, if one was found.
+
+    A key `is_unused` if no job has had it, so that an operator must have typed it.
+    """
     discover_tasks()
     task = reader.find_task(path) if path else find_imported_task(key.partition(":")[0])
     if path is None and (task or get_task_provider(key)):
@@ -100,6 +110,11 @@ def mask_key(
     names = [name for _prefix, template in templates for name in get_placeholder_names(template)]
     if redact_secrets(key) != key or any(map(is_secret, names)):
         is_shown = False
+    elif is_unused:
+        parameters = get_parameters(task) if task else ()
+        is_shown = not (
+            any(map(is_secret, parameters)) or (task and get_extra_options(task).sensitive_arguments)
+        )
     elif path is None or payload is None:
         # The limit has outlived its jobs. A function, or a dictionary in a template, could have added anything.
         is_shown = bool(templates) and "{" not in key

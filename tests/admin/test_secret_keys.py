@@ -24,8 +24,7 @@ from django_pgqueue.policies.limits import update_limit_settings_from_jobs
 from django_pgqueue.tasks import limits
 from tests.admin.helpers import get_form_data, get_page_html, get_page_text
 from tests.admin.paths import JOBS
-from tests.monitoring.overview import add_worker
-from tests.monitoring.test_unused_rates import stage_unused_rate
+from tests.monitoring.overview import add_worker, stage_unused_rate
 from tests.support.commands import run_health, run_jobs_command, run_status
 
 pytestmark = pytest.mark.django_db
@@ -135,7 +134,6 @@ def test_secret_in_key_is_shown_nowhere(
     texts += [run_jobs_command("list", "--json", "--payload")[0], *iter_limit_pages(client)]
     Job.objects.all().delete()
     texts += iter_limit_pages(client)
-    operations.set_limit(f"{job.limit_key}-mistyped", concurrency=1)
     assert re.findall(f".*{SECRET}.*", "\n".join([*texts, caplog.text]).lower()) == []
 
 
@@ -148,6 +146,24 @@ def test_unused_rate_does_not_show_the_secret() -> None:
     Job.objects.exclude(limit_key=None).update(limit_key=key)
     output = run_status("--json")
     assert "unused_rate" in output and SECRET not in output
+
+
+@pytest.mark.parametrize(
+    ("key", "is_shown"),
+    [
+        ("paymnets", True),
+        (f"{__name__}.crawl:example.com", True),
+        (f"{__name__}.by_name:shpo-{SECRET}", False),
+        (f"{__name__}.sensitive:{SECRET}", False),
+        (f"feed:{URL}", False),
+    ],
+)
+def test_typed_key_is_masked_only_if_its_task_or_a_url_has_a_secret(
+    superuser_client: Client, key: str, is_shown: bool, caplog
+) -> None:
+    operations.set_limit(key, concurrency=1)
+    assert (key in get_page_text(superuser_client.get(LIMITS))) == is_shown
+    assert SECRET not in caplog.text
 
 
 def test_masked_key_can_be_overridden_and_resumed() -> None:

@@ -10,24 +10,13 @@ from django.utils import timezone
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job, LimitState, Worker
-from tests.monitoring.overview import add_job, add_worker, problem_kinds
+from tests.monitoring.overview import add_job, problem_kinds, stage_unused_rate
 from tests.support.commands import run_health
 from tests.support.history import get_history_summary
 from tests.support.jobs import new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SECOND, HOUR = timedelta(seconds=1), timedelta(hours=1)
-
-
-def stage_unused_rate(
-    *, blocked: int = 800, ready_for: timedelta = 10 * SECOND, rate: float = 14
-) -> tuple[int, int]:
-    """Return the IDs of the job that has the limit's only token, and of a blocked job."""
-    add_worker("full", ago=-HOUR, running=4)
-    LimitState.objects.create(key="mail", rate=rate, burst=1, tokens=0, reserved_tokens=1)
-    new_jobs(blocked, queue="q", state="blocked", limit_key="mail")
-    ready = add_job(ago=ready_for, limit_key="mail", has_rate_limit=True)
-    return ready.pk, Job.objects.earliest("pk").pk
 
 
 def test_health_and_explanation_say_that_no_slot_is_free() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from django_pgqueue import Limit, Rate, operations, task
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.monitoring.keys import build_key_mask
 from django_pgqueue.monitoring.limits import format_rate
 from django_pgqueue.tasks.registry import task_providers
 from django_pgqueue.testing import run_jobs
@@ -106,10 +105,7 @@ def test_override_of_undeclared_key_is_saved_with_one_warning(key: str, shared_l
     operations.set_limit(key, concurrency=1)
     operations.set_limit("tenant-8", concurrency=1)
     (message,) = get_messages(caplog, "unknown_limit")
-    # Nothing shows that an undeclared key is free of secrets, unless it is a task's path.
-    assert (
-        repr(key) if key in (TASK_PATH, "tests.worker.batches.succeed") else build_key_mask(key)
-    ) in message
+    assert repr(key) in message
     assert LimitState.objects.filter(concurrency_override=1).count() == 2
 
 
