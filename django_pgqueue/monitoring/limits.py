@@ -132,8 +132,11 @@ def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[Li
         no stored limit.
 
     Raises:
+        TypeError: If `keys` is a single string.
         ValueError: If no limit or job has a masked key.
     """
+    if isinstance(keys, str):
+        raise TypeError("limit_status() takes a list of keys. Write limit_status([key]) for one.")
     using = get_queue_database(using)
     stored_keys = [unmask_limit_key(key, using=using) for key in keys]
     jobs = count_jobs_by_limit(stored_keys, using=using)

@@ -133,3 +133,8 @@ def test_clear_limit_requires_the_key_of_a_shared_limit(shared_limits) -> None:
     with pytest.raises(TypeError, match="a Limit's key"):
         operations.clear_limit(shared_limits["a"])
     assert operations.clear_limit(shared_limits["a"].key)
+
+
+def test_status_refuses_a_single_key():
+    with pytest.raises(TypeError, match="takes a list of keys"):
+        operations.limit_status("mail")
