@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import timedelta
 
-from ..constants import PENDING_RESULT
+from ..constants import PENDING_RESULT, FailureKind
 from ..db.sql import CLAIM_ARRAYS, LACKS_RESULT, claimed_at_sql, fetch_all, format_text_array, unnest_sql
+from ..models import Failure, Job
 from .lease import Lease, LeaseKey, build_lease_sql_params
 
 LOST_RESULT_REASON = (
@@ -62,6 +63,24 @@ def renew_pending_results(leases: Sequence[Lease], *, using: str) -> None:
     """Keep the results of these jobs pending for another lease."""
     durations = [lease.duration for lease in leases]
     _update(leases, [PENDING_RESULT] * len(leases), durations, using=using, wait=False)
+
+
+def build_death_failures(job: Job) -> list[Failure]:
+    """Return an unsaved failure if a job's result is lost because its time ran out. Its worker could not record that.
+
+    Call this only for a job whose result is lost.
+    """
+    if job.result_pending_until is None or job.result_pending_until.year <= 1970:
+        return []
+    failure = Failure(
+        job_id=job.pk,
+        generation=job.generation,
+        created_at=job.result_pending_until,
+        kind=FailureKind.AFTER_COMPLETION,
+        exception_class="django_pgqueue.exceptions.LeaseLost",
+        message="The worker died or stalled before the task returned.",
+    )
+    return [failure]
 
 
 def _update(

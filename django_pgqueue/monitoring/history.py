@@ -43,6 +43,7 @@ from ..constants import (
 )
 from ..db.sql import LACKS_RESULT
 from ..formatting import clamp_datetime_for_display, format_duration, format_number
+from ..jobs.late_results import build_death_failures
 from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
@@ -81,6 +82,7 @@ _COLUMNS = (
     "lease_until",
     "cancel_requested_at",
     "expires_at",
+    "result_pending_until",
 )
 
 RELEASE_EVENTS = (EventKind.RELEASED, EventKind.SNOOZED, EventKind.CONFLICT, EventKind.UNKNOWN_TASK)
@@ -263,7 +265,7 @@ def fetch_job_history_records(
     Each boolean argument selects one kind of record. `job` must come from `fetch_job_with_history_fields()`.
     """
     rows_by_kind = {
-        "failures": _fetch_failures(job.pk, using) if failures else [],
+        "failures": _fetch_failures(job, using) if failures else [],
         "rejections": _fetch_rejected_writes(job.pk, using) if rejections else [],
         "events": _fetch_events(job.pk, using) if events else [],
     }
@@ -318,11 +320,15 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
     return cast("HistoryJob | None", job)
 
 
-def _fetch_failures(job_id: int, using: str) -> list[Any]:
+def _fetch_failures(job: HistoryJob, using: str) -> list[Any]:
     rows = _select_newest_rows(
-        Failure.objects.using(using).filter(job_id=job_id), Failure.objects.using(using)
+        Failure.objects.using(using).filter(job_id=job.pk), Failure.objects.using(using)
     )
-    return list(
+    is_lost = job.lacks_result and job.awaited_state == State.DONE
+    deaths: list[Any] = build_death_failures(job) if is_lost else []
+    for death in deaths:
+        death.message_start, death.traceback_end = death.message, ""
+    return deaths + list(
         rows.defer("message", "traceback").annotate(
             message_start=Left("message", MAX_HISTORY_MESSAGE_CHARS),
             traceback_end=Right("traceback", MAX_TRACEBACK_CHARS),
@@ -568,7 +574,8 @@ def build_history_entries(
     """
     job, claims = records.job, records.job.generation
     last_record_at: dict[int, datetime] = {}
-    failures_and_events: list[Failure | Event] = [*records.failures, *records.events]
+    failures = [each for each in records.failures if each.kind != FailureKind.AFTER_COMPLETION]
+    failures_and_events: list[Failure | Event] = [*failures, *records.events]
     for record in failures_and_events:
         last_record_at[record.generation] = max(
             record.created_at, last_record_at.get(record.generation, record.created_at)

@@ -9,10 +9,12 @@ import time_machine
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models import F
+from django.db.models.functions import Now
 from django.tasks.signals import task_finished
 from django.utils import timezone
 
 from django_pgqueue import chain, get_workflow, group, operations, task
+from django_pgqueue.exceptions import LeaseLost
 from django_pgqueue.jobs.finish import resolve_outcomes, save_outcomes, save_outcomes_individually
 from django_pgqueue.jobs.late_results import renew_pending_results
 from django_pgqueue.jobs.running.blocks import accept_late_result
@@ -20,6 +22,7 @@ from django_pgqueue.jobs.running.claimed_job import AttemptOptions
 from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
+from tests.admin.helpers import get_page_text
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one, save_outcome_batch
 from tests.support.leases import build_job_context
@@ -112,16 +115,34 @@ def test_error_after_the_block_is_recorded_and_only_reading_the_result_raises(ru
     assert "after its complete() block" in reader.errors[0].traceback
 
 
-def test_explanation_follows_the_result():
-    def explain(result):
-        call_command("pgqueue", "jobs", "explain", result.id, stdout=(output := StringIO()))
-        return " ".join(output.getvalue().split())
+def explain(result):
+    call_command("pgqueue", "jobs", "explain", result.id, stdout=(output := StringIO()))
+    return " ".join(output.getvalue().split())
 
+
+def test_explanation_follows_the_result():
     results, job = pause_after_block()
     assert "The result is pending until the task returns." in explain(results[0])
     assert f"waiting for job {results[0].id} (running)" in explain(results.last)
     save_outcome_batch([return_value(job, object())])
     assert "failed after it had completed the job (TypeError). The result is lost" in explain(results[0])
+    assert explain(results[0]).index("Finished as done") < explain(results[0]).index("Generation 1 failed")
+    assert "LeaseLost" not in explain(results[0])
+
+
+def test_workflows_page_counts_a_pending_step_as_running(admin_client):
+    results, _job = pause_after_block()
+    text = get_page_text(admin_client.get(f"/admin/django_pgqueue/job/{results[0].id}/change/"))
+    assert (text.count("1 running"), text.count("1 of 1 done")) == (2, 0)
+
+
+def test_history_shows_the_death_of_the_worker():
+    results, _job = pause_after_block()
+    assert "LeaseLost" not in explain(results[0])
+    Job.objects.update(result_pending_until=Now())
+
+    assert "LeaseLost: The worker died or stalled before the task returned." in explain(results[0])
+    assert [error.exception_class for error in results[0].wait(timeout=0).errors] == [LeaseLost]
 
 
 def test_receiver_gets_the_error_and_no_return_value():

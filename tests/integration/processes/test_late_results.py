@@ -93,4 +93,4 @@ def test_pending_ends_within_a_lease_of_the_workers_death(harness):
     worker.kill()
     results[0].wait(timeout=LEASE + 0.5)
     harness.worker()
-    assert_lost(harness, results, [])
+    assert_lost(harness, results, ["LeaseLost"])
