@@ -8,6 +8,7 @@ from __future__ import annotations
 import smtplib
 from contextlib import suppress
 from email.utils import formataddr, getaddresses
+from itertools import chain
 from typing import Any
 
 from django.core import mail
@@ -24,7 +25,6 @@ from .errors import (
     describe_error,
     get_ses_failures,
     is_permanent_error,
-    is_permanent_reply,
     may_have_sent,
 )
 from .messages import STANDARD_BACKENDS, decode_message
@@ -138,21 +138,23 @@ class _Delivery:
             observer.detach()
         if not observer.was_used:  # A subclass has failed early, or has used another connection.
             has_reconnected = self._connection.connection is not client
-            if has_reconnected and self._error is not None and not self._is_refusal(self._error):
+            if has_reconnected and self._error is not None and not _is_refusal(self._error):
                 self._log.record_transmission(self._recipients)
             self._check_sent_count(sent_count)
-        elif observer.error is not None:
-            if sent_count:  # A subclass has recovered, such as through another server.
-                self._log.record_accepted(self._recipients)
-            elif self._error is None:
-                self._record_error(observer.error)
-        elif observer.refusals:
-            refusal = smtplib.SMTPRecipientsRefused(observer.refusals)
-            self._log_error("a refusal", refusal)
-            if not all(is_permanent_reply(*reply) for reply in observer.refusals.values()):
-                self._error = refusal
-        elif self._reuse is not None and self._error is None:
-            self._is_session_clean = True
+        elif sent_count:  # After a failure, a subclass has recovered, such as through another server.
+            self._log.record_accepted(chain.from_iterable(observer.failures.values()))
+        elif observer.error is not None and self._error is None:
+            self._record_error(observer.error)
+        if self._error is observer.error and isinstance(self._error, UnicodeEncodeError):
+            self._error = smtplib.SMTPResponseException(553, b"5.6.7 The sender's address is not ASCII")
+        if replies := {address: reply for (address, _position), reply in observer.refusals.items()}:
+            if observer.error is None:
+                self._log_error("a refusal", smtplib.SMTPRecipientsRefused(replies))
+            # The log has settled the permanent refusals. No other message's failure may end the retries of the rest.
+            deferred = {key[0]: observer.refusals[key] for key in self._log.filter_pending(observer.refusals)}
+            if deferred and (self._error is None or is_permanent_error(self._error)):
+                self._error = smtplib.SMTPRecipientsRefused(deferred)
+        self._is_session_clean = observer.was_used and not replies and self._error is None
 
     def _send_through_backend(self, message: mail.EmailMessage) -> None:
         pending = self._log.filter_pending(self._recipients)
@@ -174,7 +176,7 @@ class _Delivery:
             else:
                 self._log.record_accepted(pending)
             self._check_sent_count(sent_count)
-        elif self._is_refusal(self._error) or _failed_before_anymail_request(status, self._error):
+        elif _is_refusal(self._error) or _failed_before_anymail_request(status, self._error):
             self._log.record_not_sent(pending)
 
     def _record_anymail_status(self, status: Any, pending: list[str]) -> None:
@@ -184,14 +186,12 @@ class _Delivery:
         refused = {to: each.status for to, each in status.recipients.items() if each.status in refusals}
         if refused and self._error is None:
             self._log_error("a refusal", getattr(response, "text", response))
-        if (
-            deferrals := get_ses_failures(response) & TEMPORARY_SES_FAILURES
-        ):  # Anymail calls these failed too.
+        # Anymail calls these failed too.
+        if deferrals := get_ses_failures(response) & TEMPORARY_SES_FAILURES:
             self._error = EmailNotSent(f"Amazon SES answered {', '.join(sorted(deferrals))}")
             self._log.record_not_sent(pending)
-            if len(refused) < len(
-                status.recipients
-            ):  # Each accepted copy includes the Cc and Bcc recipients.
+            # Each accepted copy includes the Cc and Bcc recipients.
+            if len(refused) < len(status.recipients):
                 failed = set(map(digest, refused))
                 self._log.record_accepted(address for address in pending if digest(address) not in failed)
             return
@@ -221,10 +221,6 @@ class _Delivery:
                 "The delivering backend sent nothing. It may have cancelled the message or suppressed an error."
             )
 
-    @staticmethod
-    def _is_refusal(error: BaseException) -> bool:
-        return not may_have_sent(error) or (isinstance(error, Exception) and is_permanent_error(error))
-
     def _record_error(self, error: BaseException) -> None:
         self._error = error
         self._log_error(get_class_path(error), error)
@@ -243,6 +239,10 @@ class _Delivery:
             text,
             extra={**log_extra("email_error", job and job.lease), "task": self._task_path},
         )
+
+
+def _is_refusal(error: BaseException) -> bool:
+    return not may_have_sent(error) or is_permanent_error(error)
 
 
 def _create_connection(using: str | None) -> Any:

@@ -52,12 +52,11 @@ _LOST_ANSWER_NAME = re.compile(
 _SOCKET_ERROR_MODULES = {"builtins", "http.client", "smtplib", "ssl"}
 
 
-def is_permanent_error(error: Exception) -> bool:
+def is_permanent_error(error: BaseException) -> bool:
     """Return whether every later attempt would get the same error."""
-    if isinstance(error, smtplib.SMTPConnectError):
-        return (
-            False  # A greeting says nothing about the message. Servers also use 554 for too many connections.
-        )
+    # A greeting says nothing about the message. Servers also use 554 for too many connections.
+    if isinstance(error, smtplib.SMTPConnectError) or not isinstance(error, Exception):
+        return False
     if replies := _get_smtp_replies(error):
         return all(is_permanent_reply(code, text) for code, text in replies)
     if failures := get_ses_failures(getattr(error, "response", None)):

@@ -80,7 +80,9 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
         "attributes": _encode_attributes(message, max_bytes, are_required=requires_attributes),
     }
     if issubclass(backend_class, STANDARD_BACKENDS):
-        _validate_and_render(decode_message(stored), requires_ascii=not _may_use_smtputf8(backend_class))
+        # A subclass of the SMTP backend may replace the addresses, or use SMTPUTF8.
+        requires_ascii = smtp.EmailBackend not in backend_class.__mro__[1:]
+        _validate_and_render(decode_message(stored), requires_ascii=requires_ascii)
     else:  # A service's API has its own rules, and takes headers that are not text.
         for header, value in zip(stored["headers"], message.extra_headers.values(), strict=True):
             if isinstance(value, int | float | list | tuple | None):
@@ -117,16 +119,6 @@ def _validate_and_render(message: EmailMessage, *, requires_ascii: bool) -> None
         backend.prep_address(address).encode("ascii" if requires_ascii else "utf-8")  # As smtplib does.
     message.body = message.body or ""
     message.message().as_bytes()
-
-
-def _may_use_smtputf8(backend_class: type) -> bool:
-    """Return whether a subclass of the SMTP backend replaces the code that passes the addresses to the server."""
-    names = vars(smtp.EmailBackend).keys() - {"open", "close", "send_messages", "ssl_context"}
-    return issubclass(backend_class, smtp.EmailBackend) and any(
-        getattr(backend_class, name) is not getattr(smtp.EmailBackend, name)
-        for name in names
-        if name[:2] != "__"
-    )
 
 
 def _check_content_size(message: EmailMessage, max_bytes: int) -> None:

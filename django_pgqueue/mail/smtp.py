@@ -33,7 +33,7 @@ class SmtpObserver:
     """Sends only to the pending recipients, and records what the server replies for each.
 
     A subclass may send an address several messages. They are told apart by their order, because their bytes can differ
-    between attempts.
+    between attempts. A call with the envelope of one that has raised counts as a repeat of that message.
 
     The server may have closed a reused connection, or may refuse more than some number of messages in a session. With
     `is_reused`, any refusal, or an error before the message's end, therefore raises ReuseFailed, and is not recorded.
@@ -41,13 +41,15 @@ class SmtpObserver:
     Attributes:
         was_used: Whether the backend has sent through the connection.
         error: The last error of a transmission, which the backend may have suppressed.
+        failures: The recipients of each call that has raised and was not repeated, by its mailboxes.
         refusals: The replies for the recipients that the server has refused, temporarily or permanently.
     """
 
     def __init__(self, client: smtplib.SMTP, log: RecipientLog, *, is_reused: bool) -> None:
         self.was_used = False
         self.error: Exception | None = None
-        self.refusals: dict[str, tuple[int, bytes]] = {}
+        self.failures: dict[frozenset[str], list[tuple[str, int]]] = {}
+        self.refusals: dict[tuple[str, int], tuple[int, bytes]] = {}
         self._client, self._log, self._is_reused = client, log, is_reused
         self._message_counts: Counter[str] = Counter()  # By mailbox, including the current message.
         self._envelope: list[Recipient] = []  # The recipients that the server has agreed to.
@@ -69,10 +71,10 @@ class SmtpObserver:
         """Send the message to the recipients who still need it, and record the outcome for each."""
         self.was_used = True
         addresses = [to_addrs] if isinstance(to_addrs, str) else list(to_addrs)
-        self._message_counts.update(set(map(digest, addresses)))
-        recipients = list(map(self._add_position, addresses))
-        self._log.record_envelope(recipients)
-        pending = [address for address, _position in self._log.filter_pending(recipients)]
+        if not self.failures.pop(mailboxes := frozenset(map(digest, addresses)), None):
+            self._message_counts.update(mailboxes)
+        self._log.record_envelope(recipients := list(map(self._add_position, addresses)))
+        pending = self._log.filter_pending(recipients)
         if not pending:
             return {}
         self._envelope, self._is_transmitted = [], False
@@ -80,11 +82,11 @@ class SmtpObserver:
             self._timeout = sock.gettimeout()
             sock.settimeout(min(self._timeout or math.inf, REUSE_TIMEOUT_SECONDS))
         try:
-            refusals = self._sendmail(from_addr, pending, *args, **kwargs)
+            refusals = self._sendmail(from_addr, [address for address, _position in pending], *args, **kwargs)
         except Exception as error:
             if self._is_reused and not self._is_transmitted and isinstance(error, OSError):
                 raise ReuseFailed from None
-            self.error = error
+            self.error, self.failures[mailboxes] = error, pending
             if isinstance(error, smtplib.SMTPDataError) and self._is_transmitted and error.smtp_code >= 400:
                 self._log.record_not_sent(self._envelope)
                 if self._is_reused:
@@ -106,7 +108,7 @@ class SmtpObserver:
         elif self._is_reused:
             raise ReuseFailed
         else:
-            self.refusals[recip] = reply
+            self.refusals[self._add_position(recip)] = reply
             if is_permanent_reply(code, text):
                 self._log.record_refused({self._add_position(recip): describe_reply(code, text)})
         return reply
@@ -117,10 +119,8 @@ class SmtpObserver:
     def send(self, data: Any) -> None:
         """Send the message in chunks, because a socket's timeout limits a whole call of `sendall()`."""
         if not (isinstance(data, bytes) and data.endswith(b"\r\n.\r\n")):  # A command.
-            if data in (
-                "quit\r\n",
-                "QUIT\r\n",
-            ):  # A subclass may end the session before the outcome is saved.
+            # A subclass may end the session before the outcome is saved.
+            if data in ("quit\r\n", "QUIT\r\n"):
                 self._log.save()
             self._send(data)
             return

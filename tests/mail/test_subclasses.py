@@ -1,6 +1,7 @@
 """A subclass of the SMTP backend may send further messages, and each of them arrives once."""
 
 from collections import Counter
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
@@ -15,7 +16,11 @@ from tests.mail.backends import LOCMEM, SMTP, send_directly
 from tests.mail.smtp_server import MailServer
 
 pytestmark = [pytest.mark.compat, pytest.mark.django_db]
-ADA, ARCHIVE, JOERG = "ada@example.com", "archive@example.com", "jörg@example.com"
+ADA, BOB, ARCHIVE, JOERG = "ada@example.com", "bob@example.com", "archive@example.com", "jörg@example.com"
+
+
+class OnlyOnce(dict[str, str]):
+    get: Any = dict.pop
 
 
 class ArchivingBackend(smtp.EmailBackend):
@@ -77,9 +82,6 @@ class TestArchiveCopy:
 def test_greylisted_recipient_gets_the_message_although_the_copy_has_arrived(
     server: MailServer, archiving: None
 ) -> None:
-    class OnlyOnce(dict[str, str]):
-        get: Any = dict.pop
-
     server.recipient_replies = OnlyOnce({ARCHIVE: "450 Later"})
     mail.send_mail("Hi", "Text", None, [ADA, ARCHIVE])
     assert run_attempts() == "done"
@@ -115,7 +117,75 @@ def test_subclass_that_repeats_a_refused_message_sends_one_copy(
     assert (run_attempts(), server.copies) == ("done", Counter([ADA]))
 
 
-@pytest.mark.parametrize("backend", [SMTP, f"{__name__}.ArchivingBackend"])
+def test_repeat_for_a_greylisted_recipient_skips_the_others(server: MailServer, configure: Any) -> None:
+    configure(f"{__name__}.RepeatingBackend", port=server.port)
+    server.recipient_replies, server.data_replies = OnlyOnce({BOB: "450 Later"}), ["250 OK", "451 Later"]
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ADA, BOB])
+    assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
+
+
+def test_recipient_who_is_greylisted_in_the_repeat_is_retried(server: MailServer, configure: Any) -> None:
+    configure(f"{__name__}.RepeatingBackend", port=server.port)
+    server.recipient_replies, server.data_replies = {BOB: "450 Later"}, ["451 Later"]
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ADA, BOB])
+    assert run_attempts(1) == "scheduled"
+    server.recipient_replies = {}
+    assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
+
+
+class QuietArchivingBackend(smtp.EmailBackend):
+    def send_messages(self, email_messages: Any) -> int:
+        count = super().send_messages(email_messages)
+        with suppress(OSError):
+            super().send_messages([mail.EmailMessage("Copy", to=[ARCHIVE])])
+        return count
+
+
+@pytest.mark.parametrize(
+    ("backend", "recipient_reply", "data_reply", "state"),
+    [
+        ("QuietArchivingBackend", "250 OK", "451 Later", "done"),
+        ("QuietArchivingBackend", "550 No", "250 OK", "done"),
+        ("ArchivingBackend", "550 No", "250 OK", "failed"),
+    ],
+)
+def test_greylisted_recipient_is_retried_although_the_copy_is_refused(
+    server: MailServer, configure: Any, backend: str, recipient_reply: str, data_reply: str, state: str
+) -> None:
+    configure(f"{__name__}.{backend}", port=server.port)
+    server.recipient_replies = OnlyOnce({BOB: "450 Later", ARCHIVE: recipient_reply})
+    server.data_replies = ["250 OK", data_reply]
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ADA, BOB])
+    assert (run_attempts(), server.copies) == (state, Counter([ADA, BOB]))
+
+
+class RedirectingBackend(smtp.EmailBackend):
+    def send_messages(self, email_messages: Any) -> int:
+        for message in email_messages:
+            message.to, message.cc, message.bcc = [ARCHIVE], [], []
+        return super().send_messages(email_messages)
+
+
+@pytest.mark.parametrize(
+    ("backend", "fields", "state", "copies"),
+    [
+        ("RedirectingBackend", {"bcc": [JOERG]}, "done", [ARCHIVE]),
+        ("ArchivingBackend", {"bcc": [JOERG]}, "failed", [ADA, ARCHIVE]),
+        ("ArchivingBackend", {"from_email": JOERG, "headers": {"From": ADA}}, "failed", []),
+    ],
+)
+def test_subclass_decides_about_a_non_ascii_mailbox(
+    server: MailServer, configure: Any, backend: str, fields: Any, state: str, copies: list[str]
+) -> None:
+    configure(f"{__name__}.{backend}", port=server.port)
+    server.start()
+    mail.EmailMessage("Hi", to=[ADA], **fields).send()
+    assert (run_attempts(1), server.copies) == (state, Counter(copies))
+
+
 @pytest.mark.parametrize(
     "fields",
     [
@@ -125,9 +195,9 @@ def test_subclass_that_repeats_a_refused_message_sends_one_copy(
     ],
 )
 def test_non_ascii_mailbox_raises_as_without_the_queue(
-    server: MailServer, configure: Any, backend: str, fields: Any
+    server: MailServer, configure: Any, fields: Any
 ) -> None:
-    configure(backend, port=server.port)
+    configure(SMTP, port=server.port)
     server.start()
     message = mail.EmailMessage("Hi", to=[ADA], **fields)
     with pytest.raises(ValueError) as direct:
