@@ -23,7 +23,9 @@ class DjangoPgQueueConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks, and synchronize schedules after each `migrate`."""
         from . import checks  # noqa: F401
+        from .conf.email import get_startup_settings
 
+        get_startup_settings()  # Cached now, before a test can change the settings.
         post_migrate.connect(sync_schedules_after_migrate, sender=self)
 
 

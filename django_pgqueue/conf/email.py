@@ -7,18 +7,18 @@ to its child processes.
 from __future__ import annotations
 
 import warnings
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from django.conf import global_settings, settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
-from django.core.signals import setting_changed
-from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from .. import constants
+from ..current_job import CURRENT_JOB
 from . import (
     SMTP_BACKEND_PATH,
     backend_aliases,
@@ -30,13 +30,6 @@ from . import (
 
 EMAIL_BACKEND_PATH = "django_pgqueue.mail.EmailBackend"
 LOCMEM_BACKEND_PATH = "django.core.mail.backends.locmem.EmailBackend"
-
-_overrides: Counter[str] = Counter()  # The active `override_settings()` blocks, by setting.
-
-
-@receiver(setting_changed)
-def _count_override(setting: str, enter: bool = False, **kwargs: object) -> None:
-    _overrides[setting] = max(_overrides[setting] + (1 if enter else -1), 0)
 
 
 def get_email_task_backend() -> str:
@@ -79,18 +72,42 @@ def _get_mailers() -> Mapping[str, Mapping[str, Any]] | None:
     return getattr(settings, "MAILERS", None)
 
 
-def _get_email_backend_setting() -> str:
-    with warnings.catch_warnings(action="ignore"):  # Reading the setting is deprecated.
-        return getattr(settings, "EMAIL_BACKEND", SMTP_BACKEND_PATH)
+def _get_deprecated_setting(name: str) -> Any:
+    with warnings.catch_warnings(action="ignore"):
+        return getattr(settings, name, getattr(global_settings, name))
+
+
+def _get_smtp_address() -> tuple[str, str]:
+    return str(_get_deprecated_setting("EMAIL_HOST")), str(_get_deprecated_setting("EMAIL_PORT"))
+
+
+@cache
+def get_startup_settings() -> tuple[list[str], tuple[str, str], int]:
+    """Return the project's own delivery backends and SMTP address, and how often it allows the host "testserver"."""
+    paths = [SMTP_BACKEND_PATH]  # A test that replaces TASKS gets this default without choosing it.
+    with suppress(AttributeError, LookupError, TypeError):  # The system checks report a malformed TASKS.
+        paths += [
+            get_raw_backend_options(alias).get("EMAIL_DELIVERY_BACKEND", "") for alias in settings.TASKS
+        ]
+    return paths, _get_smtp_address(), str(settings.ALLOWED_HOSTS).count("testserver")
 
 
 def _get_delivery_backend_path() -> str:
-    # The test runner replaces every mailer, but without MAILERS it replaces only EMAIL_BACKEND. A test that overrides
-    # that again must not reach the project's real backend, unless it also names a server of its own.
-    is_overridden = _overrides["EMAIL_BACKEND"] and not (_overrides["EMAIL_HOST"] or _overrides["EMAIL_PORT"])
-    if hasattr(mail, "outbox") and (is_overridden or _get_email_backend_setting() == LOCMEM_BACKEND_PATH):
-        return LOCMEM_BACKEND_PATH
-    return _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH)
+    """Return EMAIL_DELIVERY_BACKEND, but never the project's own destination in a test."""
+    path, job = _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH), CURRENT_JOB.get()
+    own_paths, own_address, testserver_count = get_startup_settings()
+    # Any use of the in-memory backend creates the outbox. The test runner also changes two settings, as a test may.
+    is_test = hasattr(mail, "outbox") and (
+        _get_deprecated_setting("EMAIL_BACKEND") == LOCMEM_BACKEND_PATH
+        or str(settings.ALLOWED_HOSTS).count("testserver") > testserver_count
+        or (job is not None and job.connections is None)  # A test helper runs the job.
+    )
+    if not is_test or path not in own_paths:
+        return path
+    with suppress(ImportError):
+        if _get_smtp_address() != own_address and inherits_from(import_string(path), SMTP_BACKEND_PATH):
+            return path
+    return LOCMEM_BACKEND_PATH
 
 
 def is_addressed_to_admins(recipients: Sequence[str]) -> bool:
@@ -171,7 +188,7 @@ def iter_queued_mailer_options() -> Iterator[Mapping[str, Any]]:
     """Yield the OPTIONS of each mailer that uses the queue's email backend. EMAIL_BACKEND counts as a mailer."""
     mailers = _get_mailers()
     if mailers is None:
-        mailers = {"default": {"BACKEND": _get_email_backend_setting()}}
+        mailers = {"default": {"BACKEND": _get_deprecated_setting("EMAIL_BACKEND")}}
     for params in mailers.values():
         try:
             backend_class = import_string(params.get("BACKEND") or SMTP_BACKEND_PATH)

@@ -307,16 +307,14 @@ def test_email_backend_setting_delivers_with_the_smtp_settings() -> None:
 
 @pytest.mark.usefixtures("without_mailers")
 @pytest.mark.parametrize("backend", ["backend.PgQueueBackend", "testing.ImmediateBackend"])
-def test_overridden_email_backend_delivers_to_the_outbox(backend: str) -> None:
-    options = {"EMAIL_DELIVERY_BACKEND": "django.core.mail.backends.dummy.EmailBackend"}
+def test_delivery_backend_of_the_test_is_used(backend: str) -> None:
+    options = {"EMAIL_DELIVERY_BACKEND": "anymail.backends.test.EmailBackend"}
     tasks = {"default": {"BACKEND": f"django_pgqueue.{backend}", "OPTIONS": options}}
     with override_settings(EMAIL_BACKEND=QUEUED, TASKS=tasks):
-        with override_settings(EMAIL_BACKEND=QUEUED):
-            pass  # The outer override remains.
         mail.send_mail("Hi", "", None, TO)
         if backend == "backend.PgQueueBackend":
             run_jobs()
-    assert len(mail.outbox) == 1
+    assert [hasattr(message, "anymail_test_params") for message in mail.outbox] == [True]
 
 
 def test_path_as_file_name_reaches_a_backend_that_accepts_it(configure: Any) -> None:

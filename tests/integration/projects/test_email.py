@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mail.backends import LOCMEM
+from tests.mail.backends import LOCMEM, QUEUED, SMTP
 from tests.mail.smtp_server import MailServer
 
 from .project import Project
@@ -20,6 +20,16 @@ TASKS = """
     @task(max_attempts=1)
     def greet():
         return send_mail("Hello", "Text", None, ["ada@example.com"])
+"""
+BACKENDS = """
+from django.core.mail.backends import base, smtp
+
+class Subclass(smtp.EmailBackend):
+    pass
+
+class Service(base.BaseEmailBackend):
+    def send_messages(self, messages):
+        return smtp.EmailBackend(alias="service", host="127.0.0.1", port={port}).send_messages(messages)
 """
 TESTS = """
     from django.conf import settings
@@ -124,6 +134,7 @@ def test_children_send_email_as_their_parent_does(
 ) -> None:
     if preload == "--preload" and sys.platform != "linux":
         pytest.skip("--preload requires Linux")
+    project.append("mysite/settings.py", 'ALLOWED_HOSTS = ["testserver"]')
     project.manage("migrate", "django_pgqueue")
     project.shell(f"""
         import django.core.mail.backends.locmem, django.test.utils
@@ -136,3 +147,41 @@ def test_children_send_email_as_their_parent_does(
     """)
     assert project.sql("SELECT state FROM django_pgqueue_job") == [("done",)] * (1 + sent)
     assert len(server.envelopes) == sent
+
+
+@pytest.mark.parametrize("server", ["EMAIL_BACKEND"], indirect=True)
+@pytest.mark.parametrize("backend", [SMTP, "backends.Subclass", "backends.Service"])
+def test_destination_of_the_project_is_never_used_in_a_test(
+    project: Project, server: MailServer, backend: str
+) -> None:
+    (project.folder / "backends.py").write_text(BACKENDS.format(port=server.port))
+    project.append(
+        "mysite/settings.py", f'TASKS["default"]["OPTIONS"]["EMAIL_DELIVERY_BACKEND"] = "{backend}"'
+    )
+    project.manage("migrate", "django_pgqueue")
+    project.shell(f"""
+        from unittest import mock
+        from django.conf import settings
+        from django.core import mail
+        from django.test.utils import override_settings, setup_test_environment
+        from django_pgqueue.testing import run_jobs
+
+        def send(expected=1, immediate=False):
+            mail.outbox.clear()
+            mail.send_mail("Hi", "Text", None, ["ada@example.com"])
+            immediate or run_jobs()
+            assert len(mail.outbox) == expected
+
+        setup_test_environment()
+        with mock.patch.object(settings, "EMAIL_BACKEND", "{QUEUED}"):
+            send()
+        settings.EMAIL_BACKEND = "{QUEUED}"
+        send()
+        with override_settings(ALLOWED_HOSTS=[], EMAIL_HOST="127.0.0.1"):
+            send()
+        with override_settings(TASKS={{"default": {{"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}}}):
+            send(immediate=True)
+        with override_settings(EMAIL_HOST="localhost"):
+            send(expected={int("Service" in backend)})
+    """)
+    assert len(server.envelopes) == ("Service" not in backend)
