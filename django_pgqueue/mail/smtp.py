@@ -33,7 +33,7 @@ class SmtpObserver:
     """Sends only to the pending recipients, and records what the server replies for each.
 
     A subclass may send an address several messages. They are told apart by their order, because their bytes can differ
-    between attempts. A call with the envelope of one that has raised counts as a repeat of that message.
+    between attempts. Only a call that equals the previous one, which has raised, is a repeat of that message.
 
     The server may have closed a reused connection, or may refuse more than some number of messages in a session. With
     `is_reused`, any refusal, or an error before the message's end, therefore raises ReuseFailed, and is not recorded.
@@ -41,18 +41,19 @@ class SmtpObserver:
     Attributes:
         was_used: Whether the backend has sent through the connection.
         error: The last error of a transmission, which the backend may have suppressed.
-        failures: The recipients of each call that has raised and was not repeated, by its mailboxes.
+        failures: The recipients of each call that has raised and was not repeated.
         refusals: The replies for the recipients that the server has refused, temporarily or permanently.
     """
 
     def __init__(self, client: smtplib.SMTP, log: RecipientLog, *, is_reused: bool) -> None:
         self.was_used = False
         self.error: Exception | None = None
-        self.failures: dict[frozenset[str], list[tuple[str, int]]] = {}
+        self.failures: list[list[tuple[str, int]]] = []
         self.refusals: dict[tuple[str, int], tuple[int, bytes]] = {}
         self._client, self._log, self._is_reused = client, log, is_reused
         self._message_counts: Counter[str] = Counter()  # By mailbox, including the current message.
         self._envelope: list[Recipient] = []  # The recipients that the server has agreed to.
+        self._failed_call: object = None  # The previous call's arguments, if it has raised.
         self._is_transmitted = False
         self._timeout: float | None = None  # A reused socket's usual timeout.
         self._sendmail, self._rcpt, self._send = client.sendmail, client.rcpt, client.send
@@ -71,8 +72,11 @@ class SmtpObserver:
         """Send the message to the recipients who still need it, and record the outcome for each."""
         self.was_used = True
         addresses = [to_addrs] if isinstance(to_addrs, str) else list(to_addrs)
-        if not self.failures.pop(mailboxes := frozenset(map(digest, addresses)), None):
-            self._message_counts.update(mailboxes)
+        if (call := (from_addr, addresses, args, kwargs)) == self._failed_call:
+            self.failures.pop()
+        else:
+            self._message_counts.update(set(map(digest, addresses)))
+        self._failed_call = None
         self._log.record_envelope(recipients := list(map(self._add_position, addresses)))
         pending = self._log.filter_pending(recipients)
         if not pending:
@@ -86,7 +90,8 @@ class SmtpObserver:
         except Exception as error:
             if self._is_reused and not self._is_transmitted and isinstance(error, OSError):
                 raise ReuseFailed from None
-            self.error, self.failures[mailboxes] = error, pending
+            self.error, self._failed_call = error, call
+            self.failures.append(pending)
             if isinstance(error, smtplib.SMTPDataError) and self._is_transmitted and error.smtp_code >= 400:
                 self._log.record_not_sent(self._envelope)
                 if self._is_reused:

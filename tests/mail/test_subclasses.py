@@ -1,5 +1,6 @@
 """A subclass of the SMTP backend may send further messages, and each of them arrives once."""
 
+import smtplib
 from collections import Counter
 from contextlib import suppress
 from hashlib import sha256
@@ -133,6 +134,39 @@ def test_recipient_who_is_greylisted_in_the_repeat_is_retried(server: MailServer
     assert run_attempts(1) == "scheduled"
     server.recipient_replies = {}
     assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
+
+
+class AlwaysArchivingBackend(smtp.EmailBackend):
+    def send_messages(self, email_messages: Any) -> int:
+        try:
+            return super().send_messages(email_messages)
+        finally:
+            super().send_messages([mail.EmailMessage("Copy", to=[ARCHIVE])])
+
+
+def test_other_message_after_an_error_is_not_a_repeat(server: MailServer, configure: Any) -> None:
+    configure(f"{__name__}.AlwaysArchivingBackend", port=server.port)
+    server.data_replies = ["451 Later"]
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ARCHIVE])
+    assert (run_attempts(), server.copies) == ("done", Counter([ARCHIVE] * 2))
+    assert [each["Subject"] for each in server.messages] == ["Hi", "Copy", "Hi"]  # The first was refused.
+
+
+class SecondSenderBackend(smtp.EmailBackend):
+    def send_messages(self, email_messages: Any) -> int:
+        with suppress(smtplib.SMTPRecipientsRefused):
+            return super().send_messages(email_messages)
+        email_messages[0].from_email = "noreply@example.com"
+        return super().send_messages(email_messages)
+
+
+def test_refused_message_can_be_sent_from_another_address(server: MailServer, configure: Any) -> None:
+    configure(f"{__name__}.SecondSenderBackend", port=server.port)
+    server.recipient_replies = OnlyOnce({ADA: "553 5.7.1 Sender address rejected"})
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ADA])
+    assert (run_attempts(), server.copies) == ("done", Counter([ADA]))
 
 
 class QuietArchivingBackend(smtp.EmailBackend):
