@@ -18,7 +18,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from .. import constants
-from ..current_job import CURRENT_JOB
 from . import (
     SMTP_BACKEND_PATH,
     backend_aliases,
@@ -82,25 +81,25 @@ def _get_smtp_address() -> tuple[str, str]:
 
 
 @cache
-def get_startup_settings() -> tuple[list[str], tuple[str, str], int]:
-    """Return the project's own delivery backends and SMTP address, and how often it allows the host "testserver"."""
+def get_startup_settings() -> tuple[list[str], tuple[str, str], object]:
+    """Return the project's own delivery backends, SMTP address and ALLOWED_HOSTS."""
     paths = [SMTP_BACKEND_PATH]  # A test that replaces TASKS gets this default without choosing it.
     with suppress(AttributeError, LookupError, TypeError):  # The system checks report a malformed TASKS.
         paths += [
             get_raw_backend_options(alias).get("EMAIL_DELIVERY_BACKEND", "") for alias in settings.TASKS
         ]
-    return paths, _get_smtp_address(), str(settings.ALLOWED_HOSTS).count("testserver")
+    return paths, _get_smtp_address(), settings.ALLOWED_HOSTS
 
 
 def _get_delivery_backend_path() -> str:
     """Return EMAIL_DELIVERY_BACKEND, but never the project's own destination in a test."""
-    path, job = _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH), CURRENT_JOB.get()
-    own_paths, own_address, testserver_count = get_startup_settings()
-    # Any use of the in-memory backend creates the outbox. The test runner also changes two settings, as a test may.
+    path = _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH)
+    own_paths, own_address, own_hosts = get_startup_settings()
+    # Any use of the in-memory backend creates the outbox. The test runner also replaces these two settings, and no
+    # override brings back the project's own list.
     is_test = hasattr(mail, "outbox") and (
         _get_deprecated_setting("EMAIL_BACKEND") == LOCMEM_BACKEND_PATH
-        or str(settings.ALLOWED_HOSTS).count("testserver") > testserver_count
-        or (job is not None and job.connections is None)  # A test helper runs the job.
+        or settings.ALLOWED_HOSTS is not own_hosts
     )
     if not is_test or path not in own_paths:
         return path

@@ -163,6 +163,7 @@ def test_destination_of_the_project_is_never_used_in_a_test(
         from unittest import mock
         from django.conf import settings
         from django.core import mail
+        from django.core.management import call_command
         from django.test.utils import override_settings, setup_test_environment
         from django_pgqueue.testing import run_jobs
 
@@ -179,9 +180,28 @@ def test_destination_of_the_project_is_never_used_in_a_test(
         send()
         with override_settings(ALLOWED_HOSTS=[], EMAIL_HOST="127.0.0.1"):
             send()
+        with override_settings(ALLOWED_HOSTS=["shop.example.com"]):
+            mail.send_mail("Hi", "Text", None, ["ada@example.com"])
+            call_command("runworker", batch=True, pool="threads", concurrency=1)
+            assert len(mail.outbox) == 2
         with override_settings(TASKS={{"default": {{"BACKEND": "django_pgqueue.testing.ImmediateBackend"}}}}):
             send(immediate=True)
         with override_settings(EMAIL_HOST="localhost"):
             send(expected={int("Service" in backend)})
     """)
     assert len(server.envelopes) == ("Service" not in backend)
+
+
+@pytest.mark.parametrize("server", ["EMAIL_BACKEND"], indirect=True)
+def test_outbox_outside_a_test_does_not_divert_email(project: Project, server: MailServer) -> None:
+    project.append(
+        "mysite/settings.py", 'TASKS["default"]["BACKEND"] = "django_pgqueue.testing.ImmediateBackend"'
+    )
+    project.shell("""
+        from django.core import mail
+        from django.core.mail.backends import locmem
+
+        locmem.EmailBackend(alias="preview")
+        mail.send_mail("Hi", "Text", None, ["ada@example.com"])
+    """)
+    assert len(server.envelopes) == 1
