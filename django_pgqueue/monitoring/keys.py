@@ -44,12 +44,16 @@ _MASKED_KEY_RE = re.compile(rf"(.*){re.escape(REDACTED)}([0-9a-f]{{{DIGEST_CHARS
 MAX_READ_CHARS = 4_000_000
 
 # Find one job for each limit key, through pgqueue_job_blocked, pgqueue_job_limited or the limit's row. Takes no locks.
-# `id + 0` keeps the planner from walking the primary key.
+# The scheduled jobs are read at most once, and only if that fails. `id + 0` avoids a walk of the primary key.
 JOBS_OF_LIMITS = f"""
+    WITH delayed AS MATERIALIZED (
+        SELECT limit_key, min(id + 0) AS id FROM django_pgqueue_job
+        WHERE state = 'scheduled' AND limit_key = ANY (%(keys)s::text[]) GROUP BY limit_key)
     SELECT k.key, COALESCE(
         (SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = k.key ORDER BY (-j.priority), j.id LIMIT 1),
         (SELECT min(j.id + 0) FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = k.key),
-        (SELECT l.job_id FROM django_pgqueue_limitstate AS l WHERE l.key = k.key))
+        (SELECT l.job_id FROM django_pgqueue_limitstate AS l WHERE l.key = k.key),
+        (SELECT id FROM delayed WHERE limit_key = k.key))
     FROM unnest(%(keys)s::text[]) AS k (key)
 """
 
@@ -93,7 +97,7 @@ def mask_key(
 ) -> str:
     """Return the key or its mask. `path` and `payload` belong to a job that has the key, if one was found.
 
-    A key `is_unused` if no job has had it, so that an operator must have typed it.
+    A key `is_unused` if no worker has seen it and no job waits with it, so that an operator has typed it.
     """
     discover_tasks()
     task = reader.find_task(path) if path else find_imported_task(key.partition(":")[0])
@@ -110,7 +114,7 @@ def mask_key(
     names = [name for _prefix, template in templates for name in get_placeholder_names(template)]
     if redact_secrets(key) != key or any(map(is_secret, names)):
         is_shown = False
-    elif is_unused:
+    elif is_unused and rules == templates:
         parameters = get_parameters(task) if task else ()
         is_shown = not (
             any(map(is_secret, parameters)) or (task and get_extra_options(task).sensitive_arguments)

@@ -152,18 +152,37 @@ def test_unused_rate_does_not_show_the_secret() -> None:
     ("key", "is_shown"),
     [
         ("paymnets", True),
-        (f"{__name__}.crawl:example.com", True),
+        (f"{__name__}.crawl:example.com", False),
+        (f"{__name__}.nested:{SECRET}", False),
         (f"{__name__}.by_name:shpo-{SECRET}", False),
         (f"{__name__}.sensitive:{SECRET}", False),
         (f"feed:{URL}", False),
     ],
 )
-def test_typed_key_is_masked_only_if_its_task_or_a_url_has_a_secret(
+def test_typed_key_is_masked_only_if_it_may_have_a_secret(
     superuser_client: Client, key: str, is_shown: bool, caplog
 ) -> None:
     operations.set_limit(key, concurrency=1)
     assert (key in get_page_text(superuser_client.get(LIMITS))) == is_shown
     assert SECRET not in caplog.text
+
+
+@pytest.mark.parametrize("case", ENQUEUERS)
+@pytest.mark.parametrize("is_importable", [True, False])
+def test_overriding_the_masked_key_of_a_delayed_job_does_not_show_it(
+    superuser_client: Client, case: str, is_importable: bool, monkeypatch
+) -> None:
+    ENQUEUERS[case](1)
+    Job.objects.update(state="scheduled", run_after=Now() + timedelta(hours=1))
+    if not is_importable:
+        monkeypatch.delitem(globals(), Job.objects.get().task.rpartition(".")[2])
+        monkeypatch.setattr(limits, "_SHARED_LIMITS", {})
+    (masked,) = re.findall(
+        r"Limit key: (.*)", run_jobs_command("explain", str(Job.objects.latest("pk").pk))[0]
+    )
+    operations.set_limit(masked, concurrency=2)
+    text = get_page_text(superuser_client.get(LIMITS))
+    assert masked in text and SECRET not in text.lower()
 
 
 def test_masked_key_can_be_overridden_and_resumed() -> None:
