@@ -58,7 +58,7 @@ def start_worker(site: Site, pool: str, *flags: str) -> WorkerProcess:
     worker.wait_for(lambda: "/readyz" in worker.output and probe(worker, "/readyz") == 200)
     sessions = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE %s AND query <> ''"
     for role in ("heartbeat", "maintenance"):
-        worker.wait_for(partial(site.sql, sessions, f"pgqueue % {role}"))
+        worker.wait_for(partial(site.sql, sessions, f"pgqueue % {role} *"))
     return worker
 
 

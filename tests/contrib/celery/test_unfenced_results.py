@@ -99,9 +99,11 @@ def test_crash_after_result_is_stored_keeps_the_result(new_site: Callable[..., S
         """
     )
     wait_until_idle(site)
+    site.wait_until(lambda: site.failures(site.jobs("transactional")[0].id), "the late crash is recorded")
 
     for step, state, starts in [("early", "failed", 1), ("late", "done", 2), ("transactional", "done", 1)]:
         (job,) = site.jobs(step)
         assert (job.state, site.events(step).count("started")) == (state, starts), step
-        assert [each.kind for each in site.failures(job.id)] == ["crashed"] * (step != "transactional")
+        kind = "after_completion" if step == "transactional" else "crashed"
+        assert [each.kind for each in site.failures(job.id)] == [kind]
         assert get_result(site, step) == ("SUCCESS", 1)

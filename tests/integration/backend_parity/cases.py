@@ -229,10 +229,11 @@ def a_job_completes_itself(name: str) -> Iterator[None]:
 
 
 @case
-def exception_after_completion_is_ignored(name: str) -> Iterator[None]:
+def exception_after_completion_is_recorded(name: str) -> Iterator[None]:
     result = tasks.complete.enqueue(name, "raise")
     yield
-    assert (reload_result(result).status, errors(result), get_records(name)) == (DONE, [], ["completed"])
+    assert (reload_result(result).status, reload_result(result).return_value) == (DONE, {"by": "itself"})
+    assert (errors(result), get_records(name)) == (["SampleError"], ["completed"])
 
 
 @case

@@ -40,7 +40,7 @@ def test_connection_is_reset_before_async_job_reuses_it(
     for _ in range(2):
         assert run(harness, "achange_search_path") == first
         in_thread = run(harness, "achange_search_path", "to_thread")
-        assert in_thread == {**first, "name": f"pgqueue {worker.id} job", "pid": in_thread["pid"]}
+        assert in_thread == {**first, "name": f"pgqueue {worker.id} job *", "pid": in_thread["pid"]}
         assert in_thread["pid"] != first["pid"]
         assert run(harness, "change_search_path_from_own_thread")["search_path"] == first["search_path"]
     assert [run(harness, "change_search_path") for _ in range(2)] == [first] * 2
