@@ -142,7 +142,9 @@ class _Delivery:
                 self._log.record_transmission(self._recipients)
             self._check_sent_count(sent_count)
         elif sent_count:  # After a failure, a subclass has recovered, such as through another server.
-            self._log.record_accepted(chain.from_iterable(observer.failures))
+            failed = set(chain.from_iterable(observer.failures))
+            still_refused = {each[0] for each in self._log.filter_pending(observer.refusals.keys() - failed)}
+            self._log.record_accepted(each for each in failed if each[0] not in still_refused)
         elif observer.error is not None and self._error is None:
             self._record_error(observer.error)
         if self._error is observer.error and isinstance(self._error, UnicodeEncodeError):

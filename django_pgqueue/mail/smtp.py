@@ -7,6 +7,7 @@ server had the message. Wrapping the open connection's methods also works for a 
 from __future__ import annotations
 
 import math
+import re
 import smtplib
 import socket
 import sys
@@ -27,6 +28,11 @@ REUSE_TIMEOUT_SECONDS = 3.0
 
 class ReuseFailed(Exception):
     """Raised if a reused connection has failed and the server cannot have the message, so a new one may send it."""
+
+
+def _describe_call(call: object) -> str:
+    """Return a call's arguments as text, without the MIME boundaries, which differ in each rendering of a message."""
+    return re.sub(r"={15}\d+==", "", repr(call))
 
 
 class SmtpObserver:
@@ -72,7 +78,8 @@ class SmtpObserver:
         """Send the message to the recipients who still need it, and record the outcome for each."""
         self.was_used = True
         addresses = [to_addrs] if isinstance(to_addrs, str) else list(to_addrs)
-        if (call := (from_addr, addresses, args, kwargs)) == self._failed_call:
+        call = (from_addr, addresses, args, kwargs)
+        if self._failed_call and _describe_call(call) == _describe_call(self._failed_call):
             self.failures.pop()
         else:
             self._message_counts.update(set(map(digest, addresses)))

@@ -126,12 +126,23 @@ def test_repeat_for_a_greylisted_recipient_skips_the_others(server: MailServer, 
     assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
 
 
-def test_recipient_who_is_greylisted_in_the_repeat_is_retried(server: MailServer, configure: Any) -> None:
-    configure(f"{__name__}.RepeatingBackend", port=server.port)
-    server.recipient_replies, server.data_replies = {BOB: "450 Later"}, ["451 Later"]
+@pytest.mark.parametrize("html", [None, "<p>Text</p>"])
+@pytest.mark.parametrize(
+    ("backend", "data_replies", "attempts"),
+    [
+        ("RepeatingBackend", ["451 Later"], 1),
+        ("RepeatingBackend", [], 2),
+        ("SecondSenderBackend", ["451 Later"], 1),
+    ],
+)
+def test_recipient_who_is_greylisted_in_the_repeat_is_retried(
+    server: MailServer, configure: Any, backend: str, data_replies: list[str], attempts: int, html: str | None
+) -> None:
+    configure(f"{__name__}.{backend}", port=server.port)
+    server.recipient_replies, server.data_replies = {BOB: "450 Later"}, list(data_replies)
     server.start()
-    mail.send_mail("Hi", "Text", None, [ADA, BOB])
-    assert run_attempts(1) == "scheduled"
+    mail.send_mail("Hi", "Text", None, [ADA, BOB], html_message=html)
+    assert run_attempts(attempts) == "scheduled"
     server.recipient_replies = {}
     assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
 
@@ -155,7 +166,7 @@ def test_other_message_after_an_error_is_not_a_repeat(server: MailServer, config
 
 class SecondSenderBackend(smtp.EmailBackend):
     def send_messages(self, email_messages: Any) -> int:
-        with suppress(smtplib.SMTPRecipientsRefused):
+        with suppress(smtplib.SMTPException):
             return super().send_messages(email_messages)
         email_messages[0].from_email = "noreply@example.com"
         return super().send_messages(email_messages)
