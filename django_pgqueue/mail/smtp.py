@@ -80,12 +80,12 @@ class SmtpObserver:
         addresses = [to_addrs] if isinstance(to_addrs, str) else list(to_addrs)
         call = (from_addr, addresses, args, kwargs)
         if self._failed_call and _describe_call(call) == _describe_call(self._failed_call):
-            self.failures.pop()
+            pending = self.failures.pop()  # Including those that the server has just refused.
         else:
             self._message_counts.update(set(map(digest, addresses)))
+            self._log.record_envelope(recipients := list(map(self._add_position, addresses)))
+            pending = self._log.filter_pending(recipients)
         self._failed_call = None
-        self._log.record_envelope(recipients := list(map(self._add_position, addresses)))
-        pending = self._log.filter_pending(recipients)
         if not pending:
             return {}
         self._envelope, self._is_transmitted = [], False

@@ -147,6 +147,17 @@ def test_recipient_who_is_greylisted_in_the_repeat_is_retried(
     assert (run_attempts(), server.copies) == ("done", Counter([ADA, BOB]))
 
 
+@pytest.mark.parametrize("html", [None, "<p>Text</p>"])
+def test_repeat_offers_a_refused_recipient_again(
+    server: MailServer, configure: Any, html: str | None
+) -> None:
+    configure(f"{__name__}.RepeatingBackend", port=server.port)
+    server.recipient_replies = OnlyOnce({ADA: "554 5.7.1 Relay access denied"})
+    server.start()
+    mail.send_mail("Hi", "Text", None, [ADA], html_message=html)
+    assert (run_attempts(), server.copies) == ("done", Counter([ADA]))
+
+
 class AlwaysArchivingBackend(smtp.EmailBackend):
     def send_messages(self, email_messages: Any) -> int:
         try:
