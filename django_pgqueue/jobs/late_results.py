@@ -51,7 +51,9 @@ SAVE_LATE_RESULTS = f"""
 def save_late_results(
     results: Sequence[tuple[Lease, str | None]], *, using: str, wait: bool
 ) -> set[LeaseKey]:
-    """Save each pending result, or mark it as lost if it is still PENDING_RESULT. Stored results stay as they are.
+    """Save the JSON that each task returned after `complete()`, unless its job already has a result.
+
+    Pass PENDING_RESULT for a task that returned nothing that can be stored. Its result is then marked as lost.
 
     Return the leases whose rows are now locked. The other jobs were locked already, or have been retried or deleted.
     """

@@ -164,7 +164,7 @@ class RecipientLog:
             self._outcome = None
 
     def _fetch_retried_states(self, job: LocalJob) -> set[str | None]:
-        """Return the states from which an operator has retried the job since the last snapshot."""
+        """Return the job's state before each manual retry since its recipients were last saved."""
         snapshot = Effect.objects.filter(job_id=job.lease.job_id, key=f"email-{self._snapshot_count - 1}")
         retries = Event.objects.using(job.using).filter(
             job_id=job.lease.job_id, kind=EventKind.RETRIED, generation__gte=snapshot.values("generation")[:1]

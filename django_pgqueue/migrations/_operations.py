@@ -10,7 +10,7 @@ from django.db.migrations import AddIndex, RunSQL
 
 from ..db.sql import fetch_all
 
-# Indexing this many rows takes a few milliseconds.
+# Up to this size, a plain CREATE INDEX blocks writes for only a few milliseconds.
 MAX_SMALL_TABLE_ROWS = 1000
 
 

@@ -120,7 +120,7 @@ def mask_key(
             any(map(is_secret, parameters)) or (task and get_extra_options(task).sensitive_arguments)
         )
     elif path is None or payload is None:
-        # The limit has outlived its jobs. A function, or a dictionary in a template, could have added anything.
+        # No job is left to compare the key with. Trust only a template, and only if it formatted no dictionary.
         is_shown = bool(templates) and "{" not in key
     else:
         is_shown = _is_built_from_visible_arguments(key, templates, task, path, payload, reader)

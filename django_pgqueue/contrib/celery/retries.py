@@ -49,7 +49,7 @@ def _is_unchanged_retry(request: EnqueueRequest, attempt: CeleryAttempt) -> bool
         and headers.get(EXTERNAL_ATTEMPT_HEADER, 1) > own.get(EXTERNAL_ATTEMPT_HEADER, 1)
     ):
         with suppress_errors(Exception):  # A message that cannot be read fails its own job.
-            # The task may have changed its arguments in place, so both calls are read from their messages.
+            # Compare the stored arguments of the job and of its retry, because the task may have mutated its own.
             old, new = (_load_arguments(each.payload, attempt.celery_task) for each in (lease, request))
             # The pickles compare the objects that have no `==`.
             return take_fingerprint(old) == take_fingerprint(new) or pickle.dumps(old) == pickle.dumps(new)
