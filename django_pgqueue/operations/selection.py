@@ -2,6 +2,9 @@
 
 Workers and other operators keep changing the jobs. An operation compares each locked row with its `SelectedJob`, so
 that it can skip a job that the operator would no longer have chosen.
+
+A selection leaves out the settling jobs, which decide whether a workflow's `on_failure` step is due, unless they are
+unsuccessful and so need a retry. Deletion asks for them with `include_settling`, because they hold that step's arguments.
 """
 
 from __future__ import annotations
@@ -9,13 +12,13 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from graphlib import TopologicalSorter
-from itertools import chain, groupby, islice
+from itertools import batched, chain, groupby, islice
 from typing import Any, NamedTuple, TypeGuard
 
 from django.db import transaction
 from django.db.models import Model, QuerySet
 
-from ..constants import FINISHED_STATES
+from ..constants import FINISHED_STATES, SETTLE_TASK, State
 from ..db.routing import get_queue_database, iter_queue_databases
 from ..db.sql import fetch_all
 from ..models import Job
@@ -23,6 +26,7 @@ from ..policies.workflows import AWAITS_PREREQUISITES
 from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
 
 FETCH_SIZE = 10_000
+_COLUMNS = ("pk", "generation", "state", "task")
 
 
 class SelectedJob(NamedTuple):
@@ -117,7 +121,9 @@ def is_job_queryset(jobs: object) -> TypeGuard[QuerySet[Job, Any]]:
     return isinstance(jobs, QuerySet) and issubclass(jobs.model, Job)
 
 
-def read_selection(jobs: object, using: str | None, *, trust_generations: bool = False) -> JobSelection:
+def read_selection(
+    jobs: object, using: str | None, *, trust_generations: bool = False, include_settling: bool = False
+) -> JobSelection:
     """Read the jobs of a queryset or an iterable. Raise `TypeError` or `ValueError` as the operations describe.
 
     IDs that match no job are kept, so that the operation can report them as skipped. A `Job` or `TaskResult` that was
@@ -126,20 +132,24 @@ def read_selection(jobs: object, using: str | None, *, trust_generations: bool =
     if is_job_queryset(jobs):
         loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
         database = choose_job_database("The queryset", loaded_from, using, iter_queue_databases())
-        return read_queryset(jobs, database)
+        return read_queryset(jobs, database, include_settling=include_settling)
     references, database = _resolve_references(jobs, using)
     ids = sorted({job_id for _, job_id in references if job_id is not None})
-    selected = {job_id: SelectedJob(job_id, 0, was_finished=False) for job_id in ids}
-    for start in range(0, len(ids), FETCH_SIZE):
-        rows = Job.objects.using(database).filter(pk__in=ids[start : start + FETCH_SIZE])
-        selected.update((job.id, job) for job in _build_jobs(rows.values_list("pk", "generation", "state")))
+    rows = {job_id: (job_id, 0, "", "") for job_id in ids}
+    for page in batched(ids, FETCH_SIZE, strict=False):
+        rows.update(
+            (row[0], row) for row in Job.objects.using(database).filter(pk__in=page).values_list(*_COLUMNS)
+        )
+    selected = {job.id: job for job in _build_jobs(rows.values(), include_settling)}
     for job, job_id in references:
-        if isinstance(job, Job) and job_id is not None:
+        if job_id is None or job_id not in selected:
+            continue
+        if isinstance(job, Job):
             if "state" not in job.get_deferred_fields() and job.state in FINISHED_STATES:
                 selected[job_id] = selected[job_id]._replace(was_finished=True)
             if trust_generations:
                 selected[job_id] = selected[job_id]._replace(generation=job.generation)
-        elif job_id is not None and getattr(job, "is_finished", False):  # A TaskResult.
+        elif getattr(job, "is_finished", False):  # A TaskResult.
             selected[job_id] = selected[job_id]._replace(was_finished=True)
     invalid_ids = dict.fromkeys(build_invalid_id_result(job) for job, job_id in references if job_id is None)
     return JobSelection(selected.values(), database, list(invalid_ids))
@@ -162,7 +172,9 @@ def _resolve_references(jobs: object, using: str | None) -> tuple[list[tuple[Any
     return [(job, job_id) for job, job_id, _ in references], aliases[0]
 
 
-def read_queryset(queryset: QuerySet[Job, Any], using: str) -> JobSelection:
+def read_queryset(
+    queryset: QuerySet[Job, Any], using: str, *, include_settling: bool = False
+) -> JobSelection:
     """Read all jobs of a queryset in one statement, because changing some could alter which others it matches."""
     jobs, query = queryset.using(using), queryset.query
     if query.has_select_fields and not {"pk", "id"}.intersection(query.values_select):
@@ -173,16 +185,19 @@ def read_queryset(queryset: QuerySet[Job, Any], using: str) -> JobSelection:
         )
     if query.has_select_fields and query.combinator:  # The parts of a union keep their own columns.
         jobs = Job.objects.using(using).filter(pk__in=jobs.values("pk"))
-    rows = jobs.values_list("pk", "generation", "state")
+    rows = jobs.values_list(*_COLUMNS)
     if rows.query.is_sliced or rows.query.distinct_fields or rows.query.combinator:
-        return JobSelection(_build_jobs(sorted(rows)), using)
+        return JobSelection(_build_jobs(sorted(rows), include_settling), using)
     rows = rows.order_by("pk")
     rows.query.standard_ordering = True  # order_by() does not undo reverse().
     # Behind a connection pooler, a server-side cursor only works inside a transaction.
     with transaction.atomic(using=using):
-        return JobSelection(_build_jobs(rows.iterator(chunk_size=FETCH_SIZE)), using)
+        return JobSelection(_build_jobs(rows.iterator(chunk_size=FETCH_SIZE), include_settling), using)
 
 
-def _build_jobs(rows: Iterable[tuple[int, int, str]]) -> Iterator[SelectedJob]:
-    for (job_id, generation, state), _duplicates in groupby(rows):  # A join can return a job several times.
-        yield SelectedJob(job_id, generation, state in FINISHED_STATES)
+def _build_jobs(rows: Iterable[tuple[int, int, str, str]], include_settling: bool) -> Iterator[SelectedJob]:
+    for (job_id, generation, state, task), _duplicates in groupby(
+        rows
+    ):  # A join can return a job several times.
+        if include_settling or task != SETTLE_TASK or state in (State.FAILED, State.CANCELLED):
+            yield SelectedJob(job_id, generation, state in FINISHED_STATES)
