@@ -4,7 +4,7 @@ Workers and other operators keep changing the jobs. An operation compares each l
 that it can skip a job that the operator would no longer have chosen.
 
 A selection leaves out the settling jobs, which decide whether a workflow's `on_failure` step is due, unless they are
-unsuccessful and so need a retry. Deletion asks for them with `include_settling`, because they hold that step's arguments.
+unsuccessful and so need a retry. Deletion passes `include_settling`, because they hold that step's arguments.
 """
 
 from __future__ import annotations

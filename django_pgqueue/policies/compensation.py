@@ -21,8 +21,7 @@ READ_WORKFLOW_END = f"""
     FROM django_pgqueue_job AS j WHERE {_IS_IN_WORKFLOW} AND j.id <> %(id)s
 """
 
-# Locks the rows in ID order, and so waits for a retry that is under way. Later retries find the refusal. The settling
-# job is included, because its retry would enqueue the step again.
+# Locks the rows in ID order, and so waits for a retry that is under way. Later retries find the refusal.
 REFUSE_RETRIES = f"""
     UPDATE django_pgqueue_job SET payload = payload || jsonb_build_object('retry_refusal', %(refusal)s::text)
     WHERE id = ANY (ARRAY(SELECT j.id FROM django_pgqueue_job AS j WHERE {_IS_IN_WORKFLOW} ORDER BY j.id FOR UPDATE))

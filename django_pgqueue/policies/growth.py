@@ -24,7 +24,7 @@ from ..db.sql import AWAITED_STATE, fetch_all
 from ..exceptions import JobCancelled
 from ..models.prerequisite import ADDED_POSITIONS, RETURNED_BY_POSITION
 from ..tasks.workflows import StepDependencies
-from .workflows import JOIN_DEPENDENTS, MAX_DEPENDENCIES, StepRequest, enqueue_workflow, insert_prerequisites
+from .workflows import MAX_DEPENDENCIES, StepRequest, enqueue_workflow, insert_prerequisites
 
 
 class Dependent(NamedTuple):
@@ -148,52 +148,3 @@ def enqueue_returned_steps(
 def _choose_position(dependent_id: int, step_id: int) -> int:
     """Derive the position from the IDs, because several jobs can add prerequisites to one dependent concurrently."""
     return ADDED_POSITIONS[(step_id - dependent_id) % len(ADDED_POSITIONS)]
-
-
-class GrownDependency(NamedTuple):
-    """A dependency that has moved from the job `origin_id` to a step that this job has returned."""
-
-    job_id: int
-    position: int
-    origin_id: int
-
-
-# The dependencies that growth has moved from these jobs to a returned step, once for each such job, and the outermost
-# last. The jobs that a first step leads to were returned with it or later if they are newer, and were waiting already
-# if not. An unsuccessful step counts only if it may fail, or is one of these jobs. Any other must still succeed.
-# Takes no locks. Index: pgqueue_prereq_depends_on.
-GROWN_DEPENDENCIES = f"""
-    WITH RECURSIVE returned (origin, first_id, id) AS (
-        SELECT depends_on_id, job_id, job_id FROM django_pgqueue_prerequisite
-        WHERE depends_on_id = ANY (%(ids)s::bigint[]) AND position = {RETURNED_BY_POSITION}
-        UNION
-        SELECT origin, first_id, p.job_id FROM returned {JOIN_DEPENDENTS.format("returned")} WHERE p.job_id > first_id
-    )
-    SELECT p.job_id, p.position, origin FROM returned CROSS JOIN LATERAL (
-        SELECT * FROM django_pgqueue_prerequisite WHERE depends_on_id = returned.id OFFSET 0) AS p
-    WHERE p.job_id < first_id AND p.position > {RETURNED_BY_POSITION}
-      AND (SELECT state = 'done'
-               OR (state IN ('failed', 'cancelled') AND (p.allow_failure OR id = ANY (%(ids)s::bigint[])) IS TRUE)
-           FROM django_pgqueue_job WHERE id = returned.id)
-    GROUP BY 1, 2, 3 ORDER BY 3 DESC
-"""
-# Locks the dependencies, by primary key.
-TAKE_BACK_DEPENDENCIES = """
-    UPDATE django_pgqueue_prerequisite AS p SET depends_on_id = grown.origin
-    FROM unnest(%(jobs)s::bigint[], %(positions)s::int[], %(origins)s::bigint[]) AS grown (job_id, position, origin)
-    WHERE p.job_id = ANY (%(jobs)s::bigint[]) AND (p.job_id, p.position) = (grown.job_id, grown.position)
-"""
-
-
-def fetch_grown_dependencies(job_ids: Collection[int], *, using: str) -> list[GrownDependency]:
-    """Return the dependencies that a retry of these jobs would take back. Call this before it changes any state."""
-    rows = fetch_all(GROWN_DEPENDENCIES, {"ids": list(job_ids)}, using) if job_ids else []
-    return [GrownDependency(*row) for row in rows]
-
-
-def take_back_dependents(grown: Sequence[GrownDependency], *, using: str) -> None:
-    """Make the dependents of retried jobs need those jobs again, instead of the steps that they returned before."""
-    if rows := {(each.job_id, each.position): each for each in grown}.values():  # The outermost job wins.
-        params = dict(zip(("jobs", "positions", "origins"), map(list, zip(*rows, strict=True)), strict=True))
-        with connections[using].cursor() as cursor:
-            cursor.execute(TAKE_BACK_DEPENDENCIES, params)

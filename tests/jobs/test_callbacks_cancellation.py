@@ -19,7 +19,7 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import cancel_expired_jobs, finalize_exhausted_jobs
 from django_pgqueue.models import Job
-from django_pgqueue.policies.workflows import cancel_dependents
+from django_pgqueue.policies.workflows import unblock_or_cancel_dependents
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.memory import JOBS, collect_and_run_jobs
 from testproject import consumer
@@ -89,7 +89,7 @@ def expire(job_id: int) -> None:
 def lose_prerequisite(job_id: int) -> None:
     Job.objects.filter(pk=job_id).update(state="blocked", awaits_prerequisites=True)
     Job.objects.filter(pk=job_id - 1).update(state="failed")
-    cancel_dependents([job_id - 1], using="default")
+    unblock_or_cancel_dependents([job_id - 1], using="default")
 
 
 CANCELLATIONS = [operations.cancel, revoke_lease, release, lose_lease, expire, lose_prerequisite]

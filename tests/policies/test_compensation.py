@@ -11,10 +11,11 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
 from django.db.models import Case, When, Window
-from django.db.models.functions import RowNumber
+from django.db.models.functions import Now, RowNumber
 from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
+from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.monitoring.workflows import get_workflow_progress
 from django_pgqueue.policies.compensation import REFUSE_RETRIES
@@ -228,3 +229,57 @@ def test_random_growing_graphs_are_undone_last_and_only_after_a_failure(run) -> 
         assert calls.count("undo") == ("fails" in calls) and "undo" not in calls[:-1], f"seed {seed}"
         outcomes.add("undo" in calls)
     assert outcomes == {True, False}
+
+
+def enqueue_half_finished_workflows(count: int) -> None:
+    later = work.using(run_after=timedelta(hours=1))
+    for number in range(count):
+        chain(work.s("reserve"), later.s("charge"), work.s("ship")).enqueue(on_failure=undo.s(number))
+    run_jobs()
+    calls.clear()
+
+
+@pytest.mark.parametrize(
+    "select", [lambda jobs: jobs, list, lambda jobs: jobs.values_list("pk", flat=True)[:999]]
+)
+def test_cancelling_a_queue_undoes_every_workflow(select) -> None:
+    enqueue_half_finished_workflows(4)
+    result = operations.cancel(select(Job.objects.filter(queue="default").unfinished()))
+    assert (result.changed, result.skipped) == (8, {})
+    run_jobs(until_idle=True)
+    assert sorted(calls) == [0, 1, 2, 3]
+
+
+def test_settling_job_can_be_moved_by_its_id_but_not_cancelled() -> None:
+    enqueue_half_finished_workflows(1)
+    settling = Job.objects.get(task=SETTLE_TASK)
+    assert "only deleting it prevents" in str(operations.cancel(settling, force=True))
+    assert operations.move(settling, queue="reports")
+    assert Job.objects.get(task=SETTLE_TASK).state == "blocked"
+
+
+def test_deleting_a_queue_also_deletes_the_arguments_of_on_failure() -> None:
+    enqueue_half_finished_workflows(2)
+    assert operations.delete(Job.objects.filter(queue="default")).changed == 8
+    assert not Job.objects.exists() and not Prerequisite.objects.exists()
+
+
+def test_retry_never_undoes_a_workflow_that_has_succeeded() -> None:
+    first_id = chain(work.s("a"), work.s("b")).enqueue(on_failure=undo.s()).ids[0]
+    run_jobs(until_idle=True)
+    with connection.cursor() as cursor:  # As earlier releases pruned it.
+        cursor.execute("DELETE FROM django_pgqueue_job WHERE id = %s", [first_id])
+    assert "repeating this job could undo it" in str(operations.retry(first_id + 2, include_done=True))
+    assert not operations.retry(Job.objects.filter(state="done", queue="default"), include_done=True)
+    run_jobs(until_idle=True)
+    assert calls == ["a", "b"]
+
+
+@pytest.mark.parametrize("state", ["failed", "cancelled"])
+def test_unsuccessful_settling_job_is_retried_with_its_queue(state: str) -> None:
+    workflow_id = chain(work.s("a")).enqueue(on_failure=undo.s()).workflow_id
+    get_workflow(workflow_id).cancel()
+    Job.objects.filter(task=SETTLE_TASK).update(state=state, finished_at=Now())
+    assert operations.retry(Job.objects.filter(pk__gt=workflow_id)).changed == 1
+    run_jobs(until_idle=True)
+    assert calls == ["undo"]

@@ -22,7 +22,8 @@ from django_pgqueue.operations import transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
-from tests.support.concurrency import DatabaseThread, session
+from tests.policies.test_limits_ordered import explain
+from tests.support.concurrency import DatabaseThread
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
 
@@ -327,91 +328,38 @@ def test_command_also_stops_the_running_jobs_of_a_workflow() -> None:
 
 
 @task
-def count_visits(depth: int) -> Any:
-    """Return the number of visits, through `depth` levels of returned chains."""
-    visited.append("count")
-    if depth and "returning" not in broken:
-        return chain(count_visits.s(0), count_visits.s(depth - 1))
+def plans(minutes: int = 0) -> Any:
+    return count_visits.using(run_after=timedelta(minutes=minutes)).s()
+
+
+@task
+def count_visits() -> int:
+    if broken:
+        raise DoNotRetry
     return len(visited)
 
 
-@pytest.mark.parametrize(("depth", "is_plain", "visits"), [(1, False, 6), (2, False, 10), (2, True, 6)])
-def test_later_step_gets_the_new_result_of_a_job_that_is_retried_with_it(depth, is_plain, visits) -> None:
-    results = count_visits.s(depth).then(summary.s()).enqueue()
-    run_jobs(until_idle=True)
-    if is_plain:
-        broken.add("returning")
-    operations.retry(list(results.ids), include_done=True)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=results.ids[1]).result == [visits, visits]
-
-
-@task
-def plans() -> Any:
-    return fails_if_broken.s(len(visited))
-
-
-@task
-def fails_if_broken(value: int) -> int:
-    if broken:
-        raise DoNotRetry
-    return value
-
-
-@pytest.mark.parametrize(("has_failed", "run_anyway"), [(False, False), (True, False), (True, True)])
-def test_later_step_gets_the_result_of_the_step_that_was_returned_last(has_failed, run_anyway) -> None:
-    if has_failed:
+@pytest.mark.parametrize("returned_state", ["done", "failed", "scheduled"])
+def test_job_that_has_returned_steps_is_not_repeated(returned_state: str) -> None:
+    if returned_state == "failed":
         broken.add("step")
-    results = plans.s().then(summary.s(), run_anyway=run_anyway).enqueue()
+    origin_id = plans.s(60 * (returned_state == "scheduled")).then(summary.s()).enqueue().ids[0]
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+    assert Job.objects.latest("pk").state == returned_state
+    refusal = "The job has returned steps, so it cannot be repeated. Retry those steps"
+    assert refusal in str(operations.retry(origin_id, include_done=True))
+    assert refusal in str(operations.retry([origin_id], include_done=True))
+    assert refusal in explain(origin_id)
+    assert not Job.objects.filter(pk=origin_id).repeated_by_retry().exists()
+
+
+def test_later_step_gets_the_new_result_of_a_returned_step_that_is_repeated_with_it() -> None:
+    results = plans.s().then(summary.s()).enqueue()
     run_jobs(until_idle=True)
-    assert Job.objects.filter(state="failed").exists() == has_failed
-    broken.clear()
     visited.append("later")
-    jobs = list(results.ids) if run_anyway else get_workflow(results.workflow_id).jobs
-    operations.retry(jobs, include_done=True)
+    assert operations.retry(get_workflow(results.workflow_id).jobs, include_done=True).changed == 2
     run_jobs(until_idle=True)
     assert Job.objects.get(pk=results.ids[1]).result == [1, 1]
-
-
-@task
-def returns_plans() -> Any:
-    return plans.s()
-
-
-def test_later_step_waits_for_the_inner_job_if_the_retry_of_the_outer_one_is_refused() -> None:
-    outer, later = returns_plans.s().then(summary.s()).enqueue().ids
-    run_jobs(until_idle=True)
-    inner = Job.objects.get(task=plans.module_path).pk
-    Job.objects.filter(pk=outer).update(unique_key="taken")
-    returns_plans.using(unique_key="taken", run_after=timedelta(hours=1)).enqueue()
-    visited.append("later")
-    operations.retry([outer, inner, later], include_done=True)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=outer).generation == 1
-    assert Job.objects.get(pk=later).result == [1, 1]
-
-
-def test_later_step_still_needs_a_failed_returned_job_after_its_origin_is_retried() -> None:
-    broken.add("abca")
-    results = crawl.s("abc").then(summary.s()).enqueue()
-    run_jobs(until_idle=True)
-    broken.clear()
-    operations.retry(results.ids[0], include_done=True)
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=results.ids[1]).state == "cancelled"
-    assert not operations.retry(results.ids[1])
-    operations.retry(Job.objects.filter(state="failed"))
-    run_jobs(until_idle=True)
-    assert Job.objects.get(pk=results.ids[1]).result == [6, None]
-
-
-def test_later_step_is_not_retried_without_the_locked_job_that_returned_its_prerequisite() -> None:
-    results = count_visits.s(1).then(summary.s()).enqueue()
-    run_jobs(until_idle=True)
-    generations = dict(Job.objects.filter(pk__in=results.ids).values_list("pk", "generation"))
-    with session() as other, transaction.atomic():
-        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [results.ids[0]])
-        assert transitions.RETRY_OPERATION.apply(generations, by="", using="default") == {}
 
 
 def test_cancel_takes_no_advisory_lock_for_a_waiting_job() -> None:

@@ -6,14 +6,14 @@ import threading
 from datetime import timedelta
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import connections, transaction
 
 from django_pgqueue import chain, group, operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.policies import workflows
-from django_pgqueue.policies.workflows import cancel_dependents, unblock_or_cancel_dependents
+from django_pgqueue.policies.workflows import unblock_or_cancel_dependents
 from testproject import consumer
+from tests.integration.plans.explain import explain_all
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one
 from tests.worker.batches import run_worker
@@ -86,11 +86,10 @@ def test_cancelling_dependents_scales_linearly() -> None:
     def count_buffer_hits(count: int) -> int:
         first = chain(fail.s(), group(add.s(number) for number in range(count))).enqueue()[0]
         Job.objects.filter(pk=int(first.id)).update(state="failed")
-        with connection.cursor() as cursor:
-            params = {"ids": [int(first.id)], "limit": 5000}
-            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {workflows.CANCEL_DEPENDENTS}", params)
-            plan = cursor.fetchone()[0][0]["Plan"]
-        assert cancel_dependents([int(first.id)], using="default") == []
-        return int(plan["Shared Hit Blocks"])
+        plans = explain_all(
+            lambda: unblock_or_cancel_dependents([int(first.id)], using="default"), using="default"
+        )
+        assert max(plan.rows for _, plan in plans) >= count
+        return sum(plan.buffers for _, plan in plans)
 
     assert count_buffer_hits(1000) < 1000 * 60

@@ -64,7 +64,7 @@ def test_blocked_dependent_is_rechecked_after_commit(
         finish.save_outcomes(
             [AttemptOutcome.done(second)], using="default"
         )  # The other worker saves its outcome without checking dependents.
-    assert resolver.prepare_batch([]) == DependencyCheckBatch([], [child])
+    assert resolver.prepare_batch([]) == DependencyCheckBatch([first.job_id], [child])
     dispatch(resolver)
     assert (resolver.has_pending_checks, states()) == (False, ["done", "done", "ready"])
 

@@ -19,10 +19,11 @@ from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.policies.workflows import (
     UNBLOCK_DEPENDENTS,
     WAITING_DEPENDENTS,
-    cancel_dependents,
+    Bookmarks,
     unblock_dependents,
+    unblock_or_cancel_dependents,
 )
-from tests.integration.plans.explain import explain, explain_all
+from tests.integration.plans.explain import explain
 from tests.integration.property.stepped_worker import SteppedWorker
 
 GROUP, OTHERS, SCHEDULES = 10_000, 300_000, 10_000
@@ -79,7 +80,7 @@ def order_jobs(ids: Iterable[int]) -> None:
 
 def scan_blocked_after(job_id: int) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(WAITING_DEPENDENTS, {"after": job_id, "limit": 500})
+        cursor.execute(WAITING_DEPENDENTS, {"after": job_id, "limit": 500, **Bookmarks().get_params()})
 
 
 @pytest.mark.django_db
@@ -122,7 +123,7 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
                 500 * (30 + extra_per_job),
             ),
             "cancelling for a job without dependents": (
-                lambda: cancel_dependents([SHARED_PREREQUISITE + 1], using="default"),
+                lambda: unblock_or_cancel_dependents([SHARED_PREREQUISITE + 1], using="default"),
                 20,
             ),
             "scan of an empty page": (lambda: scan_blocked_after(SHARED_PREREQUISITE + GROUP), 6),
@@ -150,30 +151,6 @@ def test_workflow_and_schedule_queries_read_a_bounded_number_of_pages() -> None:
     ]
     assert plan.buffers <= 8  # No schedule is due, so even the small table of workers is not read.
     assert scans in ([], [("django_pgqueue_worker", 0)]), plan
-
-
-@pytest.mark.slow
-@pytest.mark.compat
-@pytest.mark.django_db
-@pytest.mark.parametrize("prepared", [False, True])
-def test_cancelling_a_large_group_hashes_the_affected_jobs_in_every_batch(prepared: bool) -> None:
-    first_id = chain(nothing.s(), group([nothing.s()] * GROUP), nothing.s()).enqueue().ids[0]
-    Job.objects.filter(pk=first_id).update(state="failed")
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SET LOCAL work_mem = '64kB'"
-        )  # The planner then treats the group like a much larger one.
-    plans = explain_all(
-        lambda: cancel_dependents([first_id], using="default"), using="default", prepared=prepared
-    )
-    assert [plan.rows for _, plan in plans] == [5000, 5000, 1]
-    for _, plan in plans:
-        assert any("hashed SubPlan" in node.get("Filter", "") for node in plan.nodes()), plan
-        assert {
-            node["Actual Loops"]
-            for node in plan.nodes()
-            if node.get("CTE Name") == "affected" and node["Node Type"] == "CTE Scan"
-        } == {1}
 
 
 @pytest.mark.slow

@@ -105,6 +105,16 @@ class Simulation:
         if self.jobs.exists():
             assert get_workflow(self.id).cancel() == self.model.cancel()
 
+    def cancel_queue(self) -> None:
+        jobs = Job.objects.filter(queue="default").exclude(task=undo.module_path).unfinished()
+        result = operations.cancel(jobs)
+        assert (result.changed, result.skipped) == (self.model.cancel(), {})
+
+    def repeat_all_but_the_steps(self) -> None:
+        """Select what a retry of the queue's done jobs would find once the steps were gone."""
+        jobs = Job.objects.filter(state="done").exclude(task__in=[act.module_path, undo.module_path])
+        assert str(operations.retry(jobs, include_done=True)) == "0 jobs changed; no jobs were selected"
+
     def delete_job(self) -> None:
         """Delete any job, except a done one whose result another step may still need."""
         needed = {
@@ -112,7 +122,7 @@ class Simulation:
         }
         done = [step for step in self.model.select("done") if step not in needed]
         for step, job in self.pick(
-            done if self.random.random() < 0.7 else self.model.select(*UNFINISHED, "failed")
+            done if self.random.random() < 0.7 else self.model.select(*UNFINISHED, *UNSUCCESSFUL)
         ):
             self.model.delete(step)
             assert operations.delete(job)
@@ -120,7 +130,7 @@ class Simulation:
     def retry(self) -> None:
         if not any(step.is_deleted and step.state != "done" for step in self.model.steps):
             self.model.retry()
-            operations.retry(self.jobs)
+            operations.retry(Job.objects.exclude(task=undo.module_path))
 
     def prune(self) -> None:
         """Prune the done jobs. None may go before the decision on the `on_failure` step."""
@@ -151,6 +161,8 @@ ACTIONS = {
     "fail": 2,
     "cancel_job": 1,
     "cancel_workflow": 1,
+    "cancel_queue": 1,
+    "repeat_all_but_the_steps": 1,
     "delete_job": 2,
     "retry": 4,
     "prune": 1,

@@ -24,6 +24,7 @@ class ModelStep:
     name: int = field(default_factory=lambda: next(NAMES))
     state: str = "blocked"
     is_deleted: bool = False
+    is_skipped: bool = True  # Until it becomes ready.
     returned: Graph | None = None
 
     def iter_awaited(self) -> Iterator[ModelStep]:
@@ -38,6 +39,14 @@ class ModelStep:
     def awaited(self) -> list[ModelStep]:
         """The steps that this step waits for."""
         return [step for need in self.needs for step in need.iter_awaited()]
+
+    @property
+    def has_unfinished_ancestor(self) -> bool:
+        """Whether a step that this one depends on, directly or through steps that never ran, is unfinished."""
+        return any(
+            step.state in UNFINISHED or (step.is_skipped and step.has_unfinished_ancestor)
+            for step in self.awaited
+        )
 
     @property
     def source(self) -> ModelStep:
@@ -95,8 +104,8 @@ class WorkflowModel:
                 states = {each.state for each in step.awaited}
                 if not step.runs_anyway and not states.isdisjoint(UNSUCCESSFUL):
                     step.state, has_changed = "cancelled", True
-                elif states.isdisjoint(UNFINISHED):
-                    step.state = "ready"
+                elif not step.has_unfinished_ancestor:
+                    step.state, step.is_skipped = "ready", False
 
     def grow(self, step: ModelStep, graph: Graph) -> None:
         step.state, step.returned = "done", graph
@@ -116,7 +125,7 @@ class WorkflowModel:
     def retry(self) -> None:
         """Retry every unsuccessful step at once."""
         for step in () if self.is_undone else self.select(*UNSUCCESSFUL):
-            step.state = "blocked"
+            step.state, step.is_skipped = "blocked", True
 
     def settle(self) -> None:
         """Decide on the `on_failure` step, once, after all steps have finished."""
