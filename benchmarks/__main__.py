@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
-from .features import measure_features
+from .features import measure_features, measure_large_workflows
 from .idle import measure_idle_worker
 from .memory import measure_memory
 from .overhead import measure_overhead
@@ -28,6 +28,7 @@ BENCHMARKS = {
     "celery": measure_celery,
     "overhead": measure_overhead,
     "features": measure_features,
+    "large-workflows": measure_large_workflows,
     "memory": measure_memory,
     "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,

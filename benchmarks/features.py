@@ -27,7 +27,14 @@ CASES = {
     "once": ("Calls of `once()` in one job", 10),
     "email": ("Emails with STARTTLS and 20 ms replies", 2),
 }
-CASE_TIMEOUT_SECONDS = 180
+# The same for workflows of tens of thousands of jobs, which take minutes.
+LARGE_WORKFLOWS = {
+    "newer_half_first": ("A group whose newer half finishes first", 400),
+    "crawl": ("A crawl with `on_failure`", 200),
+    "failed_fan_out": ("A failure before a group, and its retry", 400),
+    "failed_chain": ("A failure at the start of a chain", 1500),
+}
+CASE_TIMEOUT_SECONDS = 400
 WAIT_MILLISECONDS = 100
 START_UP_TASKS = 10
 START_UP = """
@@ -54,6 +61,12 @@ def measure_features(bench: BenchmarkRun) -> None:
     bench.run_rounds(cases, bench.sizes.rounds)
 
 
+def measure_large_workflows(bench: BenchmarkRun) -> None:
+    """Measure workflows that fail, grow or finish out of order, each on a new default worker."""
+    cases = {f"features/{name}": partial(measure_case, bench, name) for name in LARGE_WORKFLOWS}
+    bench.run_rounds(cases, bench.sizes.rounds)
+
+
 def get_sizes(bench: BenchmarkRun, small: int) -> dict[str, int]:
     return {"small": small, "large": small * bench.sizes.feature_growth}
 
@@ -62,7 +75,7 @@ def measure_case(bench: BenchmarkRun, name: str, **environment: str) -> None:
     """Record the cost per job at both sizes, and the ratios."""
     project = bench.create_project("pgqueue")
     project.extra_environment = environment
-    sizes = CASES[name][1], bench.sizes.feature_growth, bench.sizes.feature_repeats
+    sizes = (CASES | LARGE_WORKFLOWS)[name][1], bench.sizes.feature_growth, bench.sizes.feature_repeats
     with project.run_workers() as (worker,):
         small, large = project.call("feature", name, *sizes, worker.pid, timeout=CASE_TIMEOUT_SECONDS)
     for cost in small:

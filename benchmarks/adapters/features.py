@@ -8,7 +8,7 @@ import psutil
 from django.core.mail import send_mass_mail
 from django.db import connection
 
-from django_pgqueue import DoNotRetry, chain, get_workflow, group, task
+from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.models import Job
 
 from .pgqueue import wait
@@ -137,6 +137,46 @@ def run_growing_tree(meter, size):
 def run_compensation(meter, size):
     workflow = group(nothing.s() for _ in range(size - 2)).then(fail.s())
     run_workflow(meter, size, workflow, failures=1, on_failure=nothing.s())
+
+
+def analyze_tables():
+    """Update the statistics, as autovacuum would soon after a large workflow has been enqueued."""
+    with connection.cursor() as cursor:
+        cursor.execute("ANALYZE django_pgqueue_job, django_pgqueue_prerequisite")
+
+
+def run_newer_half_first(meter, size):
+    older, newer = nothing.s(), nothing.using(priority=1).s()
+    run_workflow(meter, size, group([older] * (size // 2) + [newer] * (size // 2 - 1)).then(join.s()))
+
+
+def run_crawl(meter, size):
+    with meter.measure(size):
+        chain(add_two_branches.s(1, size)).enqueue(on_failure=nothing.s())
+        while Job.objects.unfinished().exists():
+            analyze_tables()
+            time.sleep(size / 10_000)
+
+
+def enqueue_behind_failure(workflow):
+    first_id = chain(fail.using(run_after=timedelta(days=1)).s(), workflow).enqueue().workflow_id
+    analyze_tables()
+    return first_id
+
+
+def run_failed_fan_out(meter, size):
+    first_id = enqueue_behind_failure(group([nothing.s()] * size))
+    with meter.measure(size, failures=1):
+        for operation in (operations.run_now, operations.retry):
+            operation(first_id)
+            wait_until_idle()
+
+
+def run_failed_chain(meter, size):
+    first_id = enqueue_behind_failure(chain(*[nothing.s()] * size))
+    with meter.measure(size, failures=1):
+        operations.run_now(first_id)
+        wait_until_idle()
 
 
 def run_counts(meter, size):
