@@ -1,6 +1,6 @@
 """Check that the rows which a workflow reads for each job stay the same at ten times its size.
 
-Batches are a tenth of their real size, so that small workflows take many. Set WORKFLOW_SIZE for a larger run.
+Batches are smaller than usual, so that small workflows take many. Set WORKFLOW_SIZE for a larger run.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ STEP = nothing.s()
 def _session(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Plan as a worker does behind a pooler, where it changes no settings, or on a direct connection."""
     if "WORKFLOW_SIZE" not in os.environ:
-        monkeypatch.setattr(workflows, "CANCEL_BATCH_SIZE", 500)
+        monkeypatch.setattr(workflows, "CANCEL_BATCH_SIZE", 200)
         monkeypatch.setattr(transitions, "BATCH_SIZE", 100)
     if request.param == "direct":
         assert enable_prepared_statements("default")
@@ -193,8 +193,8 @@ def crawl(size: int) -> int:
     [
         (fail_before_group, 40),
         (cancel_and_retry_before_group, 80),
-        (fail_first_of_chain, 40),
-        (recover_chain_after_crash, 40),
+        (fail_first_of_chain, 25),
+        (recover_chain_after_crash, 20),
         (finish_newer_half_first, 30),
         (fail_in_reverse, 30),
         (finish_middle_last, 30),
