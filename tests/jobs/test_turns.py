@@ -96,7 +96,49 @@ def test_turns_follow_the_rules_of_the_manual(seed) -> None:
         ready = {pk: job for pk, job in ready.items() if pk not in expected}
 
 
-def test_claim_with_turns_fits_the_cache_of_psycopg() -> None:
+@pytest.mark.parametrize("seed", range(5))
+def test_jobs_that_stand_aside_cost_a_claim_neither_jobs_nor_priority(seed) -> None:
+    pick = random.Random(seed)
+    priorities = {}
+    for minutes in pick.sample(range(1, 100), 30):
+        priority, key = pick.choice([0, 0, 1]), pick.choice([None, "x", "y", "z"])
+        priorities[new_ready_job(key, minutes=minutes, task=pick.choice("ab"), priority=priority)] = priority
+    with session() as second:
+        for locked in pick.sample(sorted(priorities), 5):
+            second.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+            del priorities[locked]
+        while priorities:
+            limit = pick.randint(1, 4)
+            expected = sorted(priorities.values(), reverse=True)[:limit]
+            assert [
+                priorities.pop(pk) for pk in take_turns(ClaimSize(limit=limit), stands_aside=True)
+            ] == expected
+
+
+def test_job_stands_aside_only_while_it_is_not_its_turn() -> None:
+    large, older = new_ready_job("large", minutes=1), new_job(task="other")
+    small, newer = new_ready_job("small", minutes=2), new_job(task="other")
+    assert [take_turns(stands_aside=True) for _ in range(4)] == [[older], [small], [large], [newer]]
+
+
+@task
+def report() -> None:
+    started.append("report")
+
+
+@pytest.mark.slow
+def test_old_backlog_does_not_let_newer_tenants_starve_another_task() -> None:
+    started.clear()
+    import_orders.enqueue_many([("large",)] * 150)
+    report.enqueue_many([()] * 40)
+    import_orders.enqueue_many((f"tenant {number}",) for number in range(300))
+    run_worker("--pool", "threads", "--concurrency", "1", "--prefetch", "0")
+    assert started[:200].count("report") == 40
+    assert started[:60].count("large") < 5 and "tenant 0" in started[:60]
+
+
+@pytest.mark.parametrize("stands_aside", [False, True])
+def test_claim_with_turns_fits_the_cache_of_psycopg(stands_aside) -> None:
     sizes = []
 
     def measure(execute: Any, sql: str, *args: Any) -> Any:
@@ -104,7 +146,7 @@ def test_claim_with_turns_fits_the_cache_of_psycopg() -> None:
         return execute(sql, *args)
 
     with connection.execute_wrapper(measure):
-        take_turns()
+        take_turns(stands_aside=stands_aside)
     assert max(sizes) <= 4096
 
 
@@ -182,4 +224,6 @@ def test_cost_of_a_turn_does_not_grow_with_the_backlog(analyze) -> None:
         cursor.execute(finished + (statistics + fill if analyze == "before" else fill + statistics))
     for prepared in (False, True):
         plan = explain(take_turns, using="default", prepared=prepared)
+        assert plan.buffers <= 100 and "pgqueue_job_turns" in plan.indexes, plan
+        plan = explain(lambda: take_turns(stands_aside=True), using="default", prepared=prepared)
         assert plan.buffers <= 100 and "pgqueue_job_turns" in plan.indexes, plan

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from random import Random
 
 from ...jobs.lease import Lease
 
@@ -19,11 +20,16 @@ class TurnTimer:
 
     def __init__(self) -> None:
         self._from = self._until = 0.0
+        self._random = Random()
 
     @property
     def is_due(self) -> bool:
         """Whether the next claim takes turns."""
         return self._from <= time.monotonic() < self._until
+
+    def choose_to_stand_aside(self) -> bool:
+        """Return true for half of the claims. A fixed rhythm could match that of the queues, and miss one of them."""
+        return self._random.random() < 0.5
 
     def record_jobs(self, leases: Iterable[Lease]) -> None:
         """Start or prolong the turns if any of these claimed or finished jobs has a limit."""
