@@ -1,19 +1,26 @@
-"""A cancelled step is kept for as long as a retry of an earlier job could restore it."""
+"""A workflow is pruned as a whole, with its `on_failure` job."""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from importlib import import_module
+from typing import Any
 
 import pytest
+from django.db import connection
 from django.db.models.functions import Now
 
-from django_pgqueue import JobContext, chain, group, operations, task
+from django_pgqueue import JobContext, chain, get_workflow, group, operations, task
 from django_pgqueue.maintenance.prune import JobPruner, RetentionRule, count_prunable_jobs
 from django_pgqueue.models import Job, Prerequisite
+from django_pgqueue.models.prerequisite import RETURNED_BY_POSITION
+from django_pgqueue.monitoring.workflows import find_on_failure_job
 from django_pgqueue.testing import run_jobs
-from tests.policies.workflow_steps import add, states
-from tests.support.concurrency import session
-from tests.support.pruning import DAY, prune_until_done
+from testproject.lab.waiting import until
+from tests.maintenance.test_prune import delete_blocking_trigger, upload  # noqa: F401
+from tests.policies.workflow_steps import add, fail, states
+from tests.support.concurrency import DatabaseThread, session
+from tests.support.pruning import DAY, get_remaining_job_ids, insert_finished_jobs, prune_until_done
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,7 +46,8 @@ def page(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int
 
 
 def age_jobs(age: timedelta) -> None:
-    Job.objects.update(enqueued_at=Now() - age, finished_at=Now() - age)
+    Job.objects.update(enqueued_at=Now() - age)
+    Job.objects.exclude(finished_at=None).update(finished_at=Now() - age)
 
 
 def prune(page: int) -> int:
@@ -67,21 +75,216 @@ def test_cancelled_steps_are_pruned_in_the_same_scan_as_the_failed_job(page: int
     assert not Prerequisite.objects.exists()
 
 
-def test_steps_that_no_retry_would_restore_have_their_own_retention(page: int) -> None:
+def test_each_workflow_is_kept_for_its_own_longest_retention(page: int) -> None:
     cancelled = chain(fail_once.s(), add.s(1), add.s(2)).enqueue()
     assert operations.cancel(cancelled[1])
     orphaned = chain(fail_once.s(), add.s(1), add.s(2)).enqueue()
     run_jobs()
     assert operations.delete(orphaned[0])
     age_jobs(20 * DAY)
-    assert prune(page) == 4
-    assert states() == ["failed"]
+    assert prune(page) == 2
+    assert states() == ["failed", "cancelled", "cancelled"]
 
 
-def test_steps_are_kept_while_a_retry_has_locked_the_failed_job(page: int) -> None:
-    ids = chain(fail_once.s(), add.s(1), add.s(2)).enqueue().ids
+@pytest.mark.parametrize("position", range(3))
+def test_workflow_is_kept_while_a_retry_has_locked_one_of_its_jobs(page: int, position: int) -> None:
+    ids = chain(add.s(1), fail_once.s(), add.s(2)).enqueue().ids
+    chain(add.s(1), add.s(2)).enqueue()
     run_jobs()
     age_jobs(31 * DAY)
     with session() as other:
-        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ids[0]])
-        assert prune_until_done(JobPruner(using="default", rules=RULES, page=page)) == 0
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [ids[position]])
+        prune_until_done(JobPruner(using="default", rules=RULES, page=page))
+    assert get_remaining_job_ids() == set(ids)
+
+
+@pytest.mark.slow
+def test_retry_that_commits_after_the_workflow_was_read_keeps_it() -> None:
+    """The pruner pauses between its snapshot and its locks."""
+    results = chain(add.s(1), fail_once.s(), add.s(2)).enqueue()
+    run_jobs()
+    age_jobs(31 * DAY)
+
+    def pause(execute: Any, sql: str, *args: Any) -> Any:
+        gate = "FROM aged WHERE (SELECT pg_advisory_xact_lock(7)::text = '') GROUP BY workflow"
+        return execute(sql.replace("FROM aged GROUP BY workflow", gate), *args)
+
+    def run_pruner() -> int:
+        with connection.execute_wrapper(pause):
+            return prune_until_done(JobPruner(using="default", rules=RULES, wait=True))
+
+    with session() as other:
+        other.execute("SELECT pg_advisory_xact_lock(7)")
+        pruner = DatabaseThread(run_pruner)
+        until(
+            lambda: other.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone(), "the pruner waits"
+        )
+        assert operations.retry(results[1])
+    assert pruner.result() == 0
+    run_jobs()
+    assert states() == ["done"] * 3
+
+
+@task(takes_context=True)
+def collect(context: JobContext) -> list[Any]:
+    return context.results
+
+
+@task
+def undo_in_steps() -> Any:
+    return chain(add.s(1), fail.s())
+
+
+@task
+def loop(rounds: int) -> Any:
+    """Return a few more steps, and finally one that waits."""
+    return chain(add.s(1), loop.s(rounds - 1) if rounds else LATER)
+
+
+LATER = add.using(run_after=timedelta(hours=1)).s(1)
+
+
+def run_due_jobs() -> None:
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+
+
+def test_waiting_workflows_keep_their_done_steps_between_other_jobs(page: int) -> None:
+    waiting = [group(add.s(1), loop.s(1)).enqueue(), chain(add.s(1), add.s(1), add.s(1), LATER).enqueue()]
+    insert_finished_jobs("done", DAY, 3)
+    group(add.s(1), add.s(2)).enqueue()
+    run_due_jobs()
+    before = [get_workflow(each.workflow_id).counts for each in waiting]
+    age_jobs(400 * DAY)
+    assert prune(page) == 5
+    assert [get_workflow(each.workflow_id).counts for each in waiting] == before
+
+
+@pytest.mark.parametrize("name", ["first", "last"])
+def test_workflow_that_has_lost_a_job_is_still_pruned_as_a_whole(page: int, name: str) -> None:
+    """As after a deletion, or a worker of an earlier release."""
+    ids = chain(add.s(1), add.s(1), fail.s(), add.s(1)).enqueue().ids
+    run_jobs()
+    Job.objects.filter(pk=ids[0 if name == "first" else -1]).delete()
+    age_jobs(20 * DAY)
+    assert prune(page) == 0
+    age_jobs(31 * DAY)
+    assert prune(page) == 3
+
+
+@pytest.mark.parametrize("on_failure", [fail.s(), undo_in_steps.s()], ids=["fails", "its step fails"])
+def test_workflow_stays_as_long_as_its_failed_compensation(page: int, on_failure: Any) -> None:
+    results = chain(add.s(1), LATER).enqueue(on_failure=on_failure)
+    run_due_jobs()
+    get_workflow(results.workflow_id).cancel()
+    run_due_jobs()
+    age_jobs(20 * DAY)
+    assert prune(page) == 0
+    assert find_on_failure_job(results.workflow_id, "default")
+    age_jobs(31 * DAY)
+    assert prune(page) and not Job.objects.exists() and not Prerequisite.objects.exists()
+
+
+@pytest.mark.parametrize("on_failure", [add.s(1), loop.s(0)], ids=["one job", "returns steps"])
+def test_done_compensation_stays_as_long_as_its_workflow(page: int, on_failure: Any) -> None:
+    chain(fail.s()).enqueue(on_failure=on_failure)
+    run_jobs(until_idle=True, at=3 * DAY)
+    age_jobs(20 * DAY)
+    assert prune(page) == 0
+    age_jobs(31 * DAY)
+    assert prune(page) and not Job.objects.exists()
+
+
+@pytest.mark.parametrize("parent", ["text", -1, 10**30, 1.5, None, {"id": 1}])
+def test_job_with_any_parent_header_is_pruned(parent: Any) -> None:
+    Job.objects.filter(pk__in=insert_finished_jobs("done", 2 * DAY)).update(headers={"parent_job": parent})
+    assert prune(2000) == 1
+
+
+@pytest.fixture
+def small_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_pgqueue.maintenance.prune.MAX_GROWN_WORKFLOW_JOBS", 8)
+
+
+@pytest.mark.usefixtures("small_bound")
+def test_long_loop_loses_only_the_done_steps_that_nobody_needs(page: int) -> None:
+    results = group(loop.s(5), add.s(40)).then(collect.s()).enqueue(on_failure=fail.s())
+    run_due_jobs()
+    assert prune(page) == 0
+    age_jobs(2 * DAY)
+    assert prune(page) == 10
+    assert get_workflow(results.workflow_id).counts == {"done": 3, "scheduled": 1, "blocked": 1}
+    assert Prerequisite.objects.filter(depends_on_id=results.ids[0], position=RETURNED_BY_POSITION).exists()
+    run_jobs(until_idle=True, at=3 * DAY)
+    assert results.last.return_value == [2, 40]
+    assert set(states()) == {"done"}
+    age_jobs(2 * DAY)
+    assert prune(page) and not Job.objects.exists() and not Prerequisite.objects.exists()
+
+
+@pytest.mark.usefixtures("small_bound")
+def test_bound_spares_short_loops_finished_loops_and_fixed_workflows(page: int) -> None:
+    group(loop.s(5), fail.s()).enqueue()
+    run_jobs(until_idle=True, at=3 * DAY)
+    chain(loop.s(2)).enqueue()
+    chain(*[add.s(1)] * 10, LATER).enqueue()
+    run_due_jobs()
+    age_jobs(2 * DAY)
+    assert prune(page) == 0
+
+
+def test_referenced_job_alone_outlasts_its_workflow(upload, page: int) -> None:  # noqa: F811
+    ids = chain(add.s(1), add.s(1), add.s(1)).enqueue().ids
+    run_jobs()
+    age_jobs(2 * DAY)
+    upload([ids[1]])
+    assert prune(page) == 2
+    assert get_remaining_job_ids() == {ids[1]}
+
+
+def test_trigger_keeps_only_its_own_workflow(delete_blocking_trigger, caplog) -> None:  # noqa: F811
+    _, kept, _ = (chain(add.s(1), add.using(priority=priority).s(1)).enqueue() for priority in (0, 7, 0))
+    run_jobs()
+    age_jobs(2 * DAY)
+    pruner = JobPruner(using="default", rules=RULES)
+    assert [prune_until_done(pruner) for _ in range(2)] == [4, 0]
+    assert get_remaining_job_ids() == set(kept.ids)
+    assert caplog.text.count("cannot be pruned") == 1
+
+
+def enqueue_without_id(workflow: Any) -> list[int]:
+    """Store a workflow as the first release did."""
+    ids = list(workflow.enqueue().ids)
+    Job.objects.filter(pk__in=ids).update(workflow_id=None)
+    return ids
+
+
+def test_migration_identifies_the_workflows_of_the_first_release(page: int) -> None:
+    branches = enqueue_without_id(group(chain(add.s(1), add.s(1)), add.s(1), loop.s(0)).then(collect.s()))
+    failed = enqueue_without_id(chain(add.s(1), add.s(1), fail.s(), add.s(1)))
+    current, lone = chain(add.s(1), add.s(1)).enqueue(), add.enqueue(1)
+    run_due_jobs()
+    with connection.schema_editor() as editor:
+        import_module("django_pgqueue.migrations.0011_identify_old_workflows").identify_workflows(
+            None, editor
+        )
+    assert get_workflow(branches[0]).counts == {"done": 5, "scheduled": 1, "blocked": 1}
+    assert (
+        get_workflow(failed[0]).counts.total() == 4 and get_workflow(current.workflow_id).counts.total() == 2
+    )
+    assert set(Job.objects.filter(workflow_id=None).values_list("pk", flat=True)) == {
+        branches[0],
+        failed[0],
+        current.ids[0],
+        int(lone.id),
+    }
+    age_jobs(20 * DAY)
+    assert prune(page) == 3
+
+
+def test_step_without_a_workflow_id_keeps_the_results_that_it_needs(page: int) -> None:
+    ids = enqueue_without_id(group(add.s(5), loop.s(0)).then(collect.using(run_after=2 * DAY).s()))
+    run_jobs(until_idle=True, at=DAY)
+    age_jobs(2 * DAY)
+    assert prune(page) == 0
+    run_jobs(until_idle=True, at=3 * DAY)
+    assert Job.objects.get(pk=ids[-1]).result == [5, 2]
