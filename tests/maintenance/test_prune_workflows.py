@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db.models.functions import Now
 
 from django_pgqueue import JobContext, chain, get_workflow, group, operations, task
@@ -249,6 +249,25 @@ def test_trigger_keeps_only_its_own_workflow(delete_blocking_trigger, caplog) ->
     assert [prune_until_done(pruner) for _ in range(2)] == [4, 0]
     assert get_remaining_job_ids() == set(kept.ids)
     assert caplog.text.count("cannot be pruned") == 1
+
+
+def test_workflow_whose_statement_times_out_does_not_stop_the_scan() -> None:
+    results = chain(add.s(1), add.s(1)).enqueue()
+    run_jobs()
+    insert_finished_jobs("done", DAY, 3)
+    age_jobs(2 * DAY)
+
+    def time_out(execute: Any, sql: str, params: Any, *args: Any) -> Any:
+        if "GROUP BY workflow" in sql:
+            sql, params = "SET LOCAL statement_timeout = 1; SELECT pg_sleep(5)", None
+        return execute(sql, params, *args)
+
+    pruner = JobPruner(using="default", rules=RULES, page=2)
+    with connection.execute_wrapper(time_out):
+        with pytest.raises(OperationalError):
+            pruner.run_once()
+        assert prune_until_done(pruner) == 3
+    assert prune_until_done(pruner) == len(results)
 
 
 def enqueue_without_id(workflow: Any) -> list[int]:
