@@ -1,5 +1,7 @@
 """Give a workflow ID to the workflows that were enqueued before there was one, so that they are pruned as a whole."""
 
+from typing import Any
+
 from django.db import migrations
 
 from django_pgqueue.db.sql import fetch_all
@@ -17,13 +19,13 @@ SET_WORKFLOW_IDS = """
 """
 
 
-def identify_workflows(apps, schema_editor):
+def identify_workflows(apps: Any, schema_editor: Any) -> None:
     using = schema_editor.connection.alias
     if schema_editor.connection.vendor != "postgresql":
         return
-    earlier = {}  # An earlier job of the same workflow, for every job but the first.
+    earlier: dict[int, int] = {}  # An earlier job of the same workflow, for every job but the first.
 
-    def find_first(pk):
+    def find_first(pk: int) -> int:
         while pk in earlier:
             earlier[pk] = pk = earlier.get(earlier[pk], earlier[pk])
         return pk

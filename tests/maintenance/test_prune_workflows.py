@@ -266,7 +266,7 @@ def test_workflow_whose_statement_times_out_does_not_stop_the_scan() -> None:
     with connection.execute_wrapper(time_out):
         with pytest.raises(OperationalError):
             pruner.run_once()
-        assert prune_until_done(pruner) == 3
+        assert [pruner.run_once() for _ in range(2)] == [2, 1]
     assert prune_until_done(pruner) == len(results)
 
 
