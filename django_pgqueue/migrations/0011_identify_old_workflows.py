@@ -44,5 +44,5 @@ class Migration(migrations.Migration):
 
     operations = [
         PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),
-        migrations.RunPython(identify_workflows, migrations.RunPython.noop),
+        migrations.RunPython(identify_workflows, migrations.RunPython.noop, atomic=False),
     ]
