@@ -283,7 +283,7 @@ def test_migration_identifies_the_workflows_of_the_first_release(page: int) -> N
     current, lone = chain(add.s(1), add.s(1)).enqueue(), add.enqueue(1)
     run_due_jobs()
     with connection.schema_editor() as editor:
-        import_module("django_pgqueue.migrations.0011_identify_old_workflows").identify_workflows(
+        import_module("django_pgqueue.migrations.0012_identify_old_workflows").identify_workflows(
             None, editor
         )
     assert get_workflow(branches[0]).counts == {"done": 5, "scheduled": 1, "blocked": 1}

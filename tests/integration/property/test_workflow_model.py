@@ -7,11 +7,13 @@ from collections import Counter
 from datetime import timedelta
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from django_pgqueue import DoNotRetry, JobContext, get_workflow, group, operations, task
 from django_pgqueue.constants import SETTLE_TASK
+from django_pgqueue.maintenance.prune import count_prunable_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.tasks.workflows import Step, Workflow
 from django_pgqueue.testing import run_jobs
@@ -133,12 +135,24 @@ class Simulation:
             operations.retry(Job.objects.exclude(task=undo.module_path))
 
     def prune(self) -> None:
-        """Prune the done jobs. None may go before the decision on the `on_failure` step."""
-        pruner = build_job_pruner(timedelta(0), None)
-        count = self.jobs.count()
-        if not self.model.is_settled:
-            prune_until_done(pruner)
-        assert self.jobs.count() == count
+        """Prune without any retention. The `on_failure` step never runs here, so it keeps its workflow."""
+        bound, before = self.random.choice([3, 1000]), Job.objects.count()
+        pruner = build_job_pruner(timedelta(0), timedelta(0), page=self.random.choice([2, 2000]))
+        with mock.patch("django_pgqueue.maintenance.prune.MAX_GROWN_WORKFLOW_JOBS", bound):
+            assert count_prunable_jobs(pruner.rules, using="default").total() == prune_until_done(pruner)
+        names = set(self.jobs.values_list("payload__args__0", flat=True))
+        gone = [step for step in self.model.steps if not step.is_deleted and step.name not in names]
+        if self.model.is_settled and not self.model.is_undone:
+            assert not Job.objects.exists()
+        elif gone:
+            assert before > bound and self.model.select(*UNFINISHED)
+            assert any(step.returned for step in self.model.steps)
+            needed = {
+                need.source for step in self.model.select(*UNFINISHED, *UNSUCCESSFUL) for need in step.needs
+            }
+            assert all(step.state == "done" and step not in needed for step in gone)
+        for step in gone:
+            self.model.delete(step)
 
     def settle(self) -> None:
         for job in Job.objects.filter(workflow_id=self.id, task=SETTLE_TASK).unfinished():
@@ -165,7 +179,7 @@ ACTIONS = {
     "repeat_all_but_the_steps": 1,
     "delete_job": 2,
     "retry": 4,
-    "prune": 1,
+    "prune": 4,
     "settle": 2,
 }
 
@@ -185,3 +199,4 @@ def test_random_actions_on_a_growing_graph_match_the_reference_model(seed: int) 
     simulation.settle()
     simulation.check()
     assert not Job.objects.unfinished().exclude(task=undo.module_path).exists()
+    simulation.prune()

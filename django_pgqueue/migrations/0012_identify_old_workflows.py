@@ -40,7 +40,7 @@ def identify_workflows(apps: Any, schema_editor: Any) -> None:
 
 
 class Migration(migrations.Migration):
-    dependencies = [("django_pgqueue", "0010_reset_next_run")]
+    dependencies = [("django_pgqueue", "0011_prerequisite_statistics")]
 
     operations = [
         PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),
