@@ -243,8 +243,8 @@ def render_confirmation_page(
         "submit": title if form else CONFIRM_LABEL,
         "back_url": back_url,
         "select_across": "1" if select_across else "0",
-        # With "Select all", the URL's filters identify the rows, so the IDs need not all be sent.
-        "selected_ids": [str(pk) for pk in (ids[:1] if select_across else ids)],
+        # Django accepts only 1,000 fields. If a signed field names the rows, one ID is enough to run the action.
+        "selected_ids": [str(pk) for pk in (ids[:1] if jobs or select_across else ids)],
         "hidden": {name: value for name, value in hidden.items() if value},
         "action_checkbox_name": ACTION_CHECKBOX_NAME,
         "is_popup": IS_POPUP_VAR in request.GET,  # The widget of a foreign key deletes a job in a popup.
