@@ -40,6 +40,12 @@ def build_navigation_links(
         if model := models.get(name):
             url = model["admin_url"]
             links.append(NavigationLink(label=model["name"], url=url, is_current=path.startswith(url)))
+            if name == "Job":  # The job admin also has the list of workflows.
+                is_current = path == f"{url}workflows/"
+                links[-1] = replace(links[-1], is_current=links[-1].is_current and not is_current)
+                links.append(
+                    NavigationLink(label=_("Workflows"), url=f"{url}workflows/", is_current=is_current)
+                )
     return [replace(link, url=add_database_to_url(link.url, database)) for link in links]
 
 

@@ -20,11 +20,12 @@ def read_navigation(client, page: str) -> str:
 
 def test_navigation_marks_current_section(superuser_client, make_job):
     Queue.objects.create(name="emails", concurrency=1)
-    labels = "Dashboard Jobs Tasks Queues Workers Schedules Limits Failures Rejections"
+    labels = "Dashboard Jobs Workflows Tasks Queues Workers Schedules Limits Failures Rejections"
     for page, current in {
         "": "Dashboard",
         "job/": "Jobs",
         f"job/{make_job().pk}/change/": "Jobs",
+        "job/workflows/": "Workflows",
         "queue/emails/change/": "Queues",
         "schedule/add/": "Schedules",
         "failure/groups/": "Failures",

@@ -174,7 +174,7 @@ def test_no_job_can_be_retried_afterwards() -> None:
 
 def test_workflow_and_its_step_name_each_other(admin_client) -> None:
     results = chain(work.s("a"), work.s("fails")).enqueue(on_failure=undo.s())
-    assert "Its on_failure step" not in explain(results[0].id)
+    assert f"Its on_failure step, {undo.module_path}, is pending" in explain(results[0].id)
     run_jobs(until_idle=True)
     settling_id, step_id = results.ids[-1] + 1, Job.objects.get(task=undo.module_path).pk
     for job_id in (*results.ids, settling_id):

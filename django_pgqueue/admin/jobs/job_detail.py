@@ -165,6 +165,8 @@ def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
 
 def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
+    if job.task == SETTLE_TASK and job.state not in (State.FAILED, State.CANCELLED):
+        return []  # No selection would include it.
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:
         available.append(actions.RETRY)

@@ -31,6 +31,7 @@ from ...constants import (
 from ...formatting import format_number, get_first_line
 from ...models import Failure, Job
 from ...models.event import select_postponement
+from ...models.querysets import match_workflow
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
 from ...monitoring.keys import mask_key
@@ -203,7 +204,10 @@ class JobChangeList(BoundedChangeList):
         if job_id is not None and term.startswith("#"):
             self.exact_match_ids = (job_id,)
             return jobs.filter(pk=job_id)
-        identifier = SearchTerms.parse(term).identifier
+        terms = SearchTerms.parse(term)
+        jobs, identifier = jobs.filter(*map(match_workflow, terms.workflow_ids)), terms.identifier
+        if not (terms.filters or terms.words):
+            return jobs
         # Django calls this method again to run an action.
         if self.search_result is None and identifier is not None:
             external_matches = self._find_jobs_by_external_id(identifier, jobs.db)
@@ -340,6 +344,7 @@ class JobChangeList(BoundedChangeList):
         terms = SearchTerms.parse(self.query.strip())
         exact = _("The argument or header %(name)s is exactly %(value)s")
         lines = [exact % {"name": item.name, "value": item.text} for item in terms.filters]
+        lines += [f"{_('Workflow')}: #{pk}" for pk in terms.workflow_ids]
         lines += [_("The job matches the search term “%(word)s”") % {"word": word} for word in terms.words]
         for spec in self.filter_specs:
             choices = list(spec.choices(self))[1:]  # The first is "All".

@@ -55,12 +55,14 @@ class SearchTerms:
 
     Attributes:
         filters: The terms of the form `name=value`.
+        workflow_ids: The IDs in the terms of the form `workflow=ID`, which are not among the filters.
         words: The other terms. As in Django's admin, a quoted phrase counts as one word.
         identifier: The text to look up as a unique key or an external ID. It is None if there are filters, which
             must select no other jobs.
     """
 
     filters: tuple[NameValueFilter, ...]
+    workflow_ids: tuple[int, ...]
     words: tuple[str, ...]
     identifier: str | None
 
@@ -77,11 +79,14 @@ class SearchTerms:
             else:
                 terms.append(term)
         # The list separates arguments with commas, and operators copy them from there.
-        filters = tuple(
-            NameValueFilter.parse(term.removesuffix(",")) for term in terms if NAME_VALUE_RE.match(term)
+        pairs = [term.removesuffix(",") for term in terms if NAME_VALUE_RE.match(term)]
+        ids = {pair: parse_row_id(re.sub("^workflow=#?", "", pair)) for pair in pairs}
+        return cls(
+            filters=tuple(NameValueFilter.parse(pair) for pair in pairs if ids[pair] is None),
+            workflow_ids=tuple(pk for pk in ids.values() if pk is not None),
+            words=tuple(_remove_quotes(term) for term in terms if not NAME_VALUE_RE.match(term)),
+            identifier=None if pairs else _remove_quotes(text),
         )
-        words = tuple(_remove_quotes(term) for term in terms if not NAME_VALUE_RE.match(term))
-        return cls(filters=filters, words=words, identifier=None if filters else _remove_quotes(text))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -186,6 +191,7 @@ def build_list_command(terms: SearchTerms, filters: Mapping[str, str], *, using:
     because it has no option for a filter or a search word.
     """
     options = [("--where", f"{item.name}={item.text}") for item in terms.filters]
+    options += [("--workflow", str(pk)) for pk in terms.workflow_ids]
     is_broader = bool(terms.words)
     for name, value in filters.items():
         if name == "state" and value in State.values:

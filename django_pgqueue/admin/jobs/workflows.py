@@ -1,60 +1,137 @@
-"""A workflow's progress on the pages of its jobs, and the button that cancels it."""
+"""The Workflows page, a workflow's progress on the pages of its jobs, and the button that cancels it."""
 
 from __future__ import annotations
 
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
-from ...constants import UNFINISHED_STATES, State
+from ...constants import MAX_ID, UNFINISHED_STATES, State, parse_row_id
 from ...db.routing import get_queue_database
 from ...db.sql import select_ids
 from ...formatting import format_number
 from ...models import Job
 from ...models.querysets import JobQuerySet
+from ...monitoring import workflows
+from ...monitoring.counts import MAX_COUNT, CappedCount, count_jobs_by_state
 from ...monitoring.explain import JobHistory
-from ...monitoring.workflows import find_on_failure_job, select_workflow_jobs
+from ...monitoring.workflows import Compensation, CompensationState, WorkflowSummary
 from ...operations.workflows import cancel_workflow_in_batches
+from .. import display
 from ..confirmation import is_action_confirmed
 from ..display import admin_url, render_link
+from ..filters import BEFORE_PARAM
 from . import actions
 from .actions import CANCEL, render_job_confirmation
 
 if TYPE_CHECKING:
+    from ..rows import JobRow
     from .model_admin import JobAdmin
 
 # A larger workflow may not be cancelled within one request.
 MAX_CANCELLED_JOBS = 10_000
+WORKFLOWS_PER_PAGE = 25
+# The label of each tab of the Workflows page, and the states of which a listed workflow needs one.
+TABS: dict[str, tuple[Any, tuple[State, ...]]] = {
+    "": (gettext_lazy("All"), ()),
+    "unfinished": (gettext_lazy("unfinished"), UNFINISHED_STATES),
+    **{state.value: (state.label, (state,)) for state in (State.FAILED, State.CANCELLED)},
+}
+
+
+def workflow_list_view(job_admin: JobAdmin, request: HttpRequest) -> HttpResponse:
+    """List the workflows whose first job the user can view, newest first."""
+    if not job_admin.has_view_permission(request):
+        raise PermissionDenied
+    tab = request.GET["state"] if request.GET.get("state") in TABS else ""
+    using, states = get_queue_database(), TABS[tab][1]
+    before = parse_row_id(request.GET.get(BEFORE_PARAM)) or MAX_ID
+    ids = workflows.find_workflow_ids(states, before=before, limit=WORKFLOWS_PER_PAGE + 1, using=using)
+    summaries = workflows.summarize_workflows(ids[:WORKFLOWS_PER_PAGE], using)
+    jobs = job_admin.get_queryset(request).in_bulk([each.first_job_id for each in summaries])
+    totals = count_jobs_by_state(Job.objects.using(using), states)
+    context = {
+        **job_admin.admin_site.each_context(request),
+        "title": _("Workflows"),
+        "tabs": [
+            (label, admin_url("job_workflows", state=name), name == tab)
+            for name, (label, _states) in TABS.items()
+        ],
+        "rows": [
+            _build_row(each, jobs[each.first_job_id]) for each in summaries if each.first_job_id in jobs
+        ],
+        "older_url": ids[WORKFLOWS_PER_PAGE:] and admin_url("job_workflows", state=tab, before=ids[-2]),
+        "is_incomplete": any(totals.get(state, MAX_ID) > MAX_COUNT for state in states),
+        "max_count": MAX_COUNT,
+        "opts": job_admin.opts,
+        "media": job_admin.media,
+    }
+    return TemplateResponse(request, "admin/django_pgqueue/job/workflows.html", context)
+
+
+def _build_row(workflow: WorkflowSummary, job: JobRow) -> dict[str, Any]:
+    return {
+        "workflow": workflow,
+        "url": admin_url("job_change", job.pk),
+        "total": workflow.counts.total(),
+        "task": display.task_name_and_module(job),
+        "age": display.render_time_ago(job.enqueued_at, job.clock - job.enqueued_at),
+        "badges": _render_state_badges(workflow.id, workflow.counts, is_partial=workflow.is_partial),
+        "compensation": _render_compensation(workflow.compensation),
+    }
+
+
+def _render_state_badges(workflow_id: int, counts: Counter[str], *, is_partial: bool = False) -> list[str]:
+    return [
+        render_link(
+            admin_url("job_changelist", workflow=workflow_id, state=state.value),
+            f"{CappedCount(counts[state], is_partial)} {state.label}",
+            css_class=f"pgqueue-badge pgqueue-{state.value}",
+        )
+        for state in State
+        if counts[state]
+    ]
+
+
+def _render_compensation(step: Compensation | None) -> str:
+    """Render the state of an `on_failure` step as a link to its job, or else to the settling job."""
+    if step is None:
+        return ""
+    label = dict(State.choices + CompensationState.choices)[step.state]
+    variant = State.FAILED if step.state == CompensationState.STOPPED else step.state
+    return render_link(
+        admin_url("job_change", step.job_id), label, css_class=f"pgqueue-badge pgqueue-{variant}"
+    )
 
 
 def build_workflow_context(history: JobHistory) -> dict[str, Any]:
-    """Return the template context with the progress of a job's workflow. It is empty for a lone job."""
-    if not (counts := history.workflow_counts):
-        return {}
-    on_failure = None
-    if history.workflow_id and history.retry_refusal:
-        on_failure = find_on_failure_job(history.workflow_id, get_queue_database())
-    return {
-        "on_failure_job": on_failure,
-        "on_failure_url": on_failure and admin_url("job_change", on_failure.pk),
+    """Return the template context about the workflow that a job belongs to or compensates for."""
+    using, counts = get_queue_database(), history.workflow_counts
+    context: dict[str, Any] = {}
+    if history.parent and (undone_id := workflows.find_undone_workflow(history.job_id, using)):
+        context["undone_workflow"] = render_link(
+            admin_url("job_changelist", workflow=undone_id), f"#{undone_id}"
+        )
+    if not (history.workflow_id and counts):
+        return context
+    step = workflows.find_compensation(history.workflow_id, using)
+    return context | {
+        "on_failure": step,
+        "on_failure_url": step and step.state in State.values and admin_url("job_change", step.job_id),
+        "on_failure_badge": _render_compensation(step),
         "workflow_id": history.workflow_id,
         "workflow_done": counts[State.DONE],
         "workflow_total": counts.total(),
         "is_workflow_unfinished": any(counts[state] for state in UNFINISHED_STATES),
         "workflow_url": admin_url("job_changelist", workflow=history.workflow_id),
-        "workflow_badges": [
-            render_link(
-                admin_url("job_changelist", workflow=history.workflow_id, state=state.value),
-                f"{format_number(counts[state])} {state.label}",
-                css_class=f"pgqueue-badge pgqueue-{state.value}",
-            )
-            for state in State
-            if counts[state]
-        ],
+        "workflow_badges": _render_state_badges(history.workflow_id, counts),
     }
 
 
@@ -77,13 +154,15 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int)
         return HttpResponseRedirect(job_url)
     workflow_id = job.workflow_id or job.pk
     visible = job_admin.get_queryset(request).values("pk")
-    jobs = select_workflow_jobs(workflow_id, get_queue_database()).unfinished().filter(pk__in=visible)
-    ids = sorted(jobs.values_list("pk", flat=True)[: MAX_CANCELLED_JOBS + 1])
+    jobs = workflows.select_workflow_jobs(workflow_id, get_queue_database()).filter(pk__in=visible)
+    ids = sorted(jobs.unfinished().values_list("pk", flat=True)[: MAX_CANCELLED_JOBS + 1])
     if len(ids) > MAX_CANCELLED_JOBS:
         text = _("This workflow has too many jobs to cancel here. Use the command “%(command)s”.")
         messages.error(request, text % {"command": f"pgqueue jobs cancel --workflow {workflow_id}"})
+    elif not ids:
+        messages.warning(request, _("The workflow has already finished."))
     elif is_action_confirmed(request):
-        _cancel_jobs(request, jobs)
+        _cancel_jobs(request, jobs.filter(cancel_requested_at=None))
     elif page := render_job_confirmation(
         job_admin,
         request,
@@ -108,8 +187,5 @@ def _cancel_jobs(request: HttpRequest, jobs: JobQuerySet) -> None:
         stop_at=time.monotonic() + actions.REQUEST_TIME_LIMIT.total_seconds(),
     )
     results = actions.log_batches(request, CANCEL, batches)
-    unprocessed = jobs.exclude(pk__in=select_ids(results)).count()
-    if results or unprocessed:
-        actions.show_action_result_messages(request, CANCEL, results, unprocessed)
-    else:
-        messages.warning(request, _("The workflow has already finished."))
+    unprocessed = jobs.unfinished().exclude(pk__in=select_ids(results)).count()
+    actions.show_action_result_messages(request, CANCEL, results, unprocessed)
