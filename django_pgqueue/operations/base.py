@@ -144,11 +144,16 @@ def collect_later_steps(
 ) -> dict[int, OperationResult]:
     """Add a batch's later steps to `step_ids`, and return its results to count. Each job is counted in only one place.
 
-    A selected job that an earlier batch has already changed as a later step remains a step, instead of being skipped.
+    A selected job that an earlier batch has already changed as a later step counts as changed, so that the counts
+    agree with those of a confirmation or a dry run, whatever the size of a batch.
     """
     step_ids.update(*(result.later_steps for result in batch.values()))
-    step_ids.difference_update(job_id for job_id, result in batch.items() if result.changed)
-    return {job_id: result for job_id, result in batch.items() if job_id not in step_ids}
+    results = dict(batch)
+    for job_id in step_ids.intersection(batch):
+        if (state := batch[job_id].state) and batch[job_id] == build_wrong_job_state_result(state):
+            results[job_id] = build_job_changed_result(State.READY if state == State.RUNNING else state)
+    step_ids.difference_update(job_id for job_id, result in results.items() if result.changed)
+    return {job_id: result for job_id, result in results.items() if job_id not in step_ids}
 
 
 def summarize_operation_results(
