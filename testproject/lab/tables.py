@@ -59,7 +59,7 @@ CREATE TRIGGER lab_note_owner BEFORE INSERT ON lab_effects FOR EACH ROW EXECUTE 
 _ALL = """
     django_pgqueue_job, django_pgqueue_failure, django_pgqueue_effect, django_pgqueue_rejection, django_pgqueue_event,
     django_pgqueue_worker, django_pgqueue_limitstate, django_pgqueue_queue, django_pgqueue_prerequisite,
-    django_pgqueue_schedule, django_pgqueue_schedulerun, django_pgqueue_revocation,
+    django_pgqueue_schedule, django_pgqueue_schedulerun, django_pgqueue_revocation, django_pgqueue_answer,
     lab_effects, lab_mails, lab_marks, lab_starts, lab_gates, lab_history
 """
 

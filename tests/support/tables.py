@@ -10,6 +10,7 @@ TABLES = (
     "shop_order",
     "shop_productimport",
     "shop_product",
+    "django_pgqueue_answer",
     "django_pgqueue_rejection",
     "django_pgqueue_revocation",
     "django_pgqueue_event",

@@ -22,7 +22,7 @@ from .context import write_side_effect_result
 from .fingerprints import take_fingerprint
 from .guards import raise_if_ended_by_shutdown
 from .local_job import LocalJob
-from .reconnect import retry_while_database_unavailable
+from .reconnect import retry_while_database_unavailable, return_pooled_connection
 from .usage import CURRENT_ONCE_NAME
 
 
@@ -52,7 +52,8 @@ class CallInJob:
         """Return whether an earlier attempt has saved a value under a name from `DirectCallContext`, and the value."""
         raise_if_ended_by_shutdown(self.job)
         load = partial(self.job.store.get_side_effect_result, self.job.lease, name)
-        return retry_while_database_unavailable(self.job, load)[:2]
+        with return_pooled_connection(self.job.using):
+            return retry_while_database_unavailable(self.job, load)[:2]
 
     def save_value(self, name: str, text: str | None) -> None:
         """Save an encoded value once the caller's transactions have committed, since they may contain its effect."""
