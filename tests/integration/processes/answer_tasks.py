@@ -3,6 +3,8 @@
 import asyncio
 from datetime import timedelta
 
+from django.db import connection
+
 from django_pgqueue import JobContext, task
 
 from .notes import FILES, note, wait_for_gate
@@ -68,3 +70,15 @@ def make_calls(context: JobContext) -> None:
     context.once("second", call_slowly_in_thread, "second")
     context.receive_answer(f"early-{context.job_id}", timeout=DAY)
     make_call.call()
+
+
+@task(takes_context=True)
+def select_schema_before_each_query(context: JobContext) -> None:
+    def select_schema(execute, sql, params, many, details):
+        details["cursor"].cursor.execute("SET search_path TO public")
+        return execute(sql, params, many, details)
+
+    with connection.execute_wrapper(select_schema):
+        context.once("step", int)
+        with context.complete():
+            pass

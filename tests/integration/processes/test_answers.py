@@ -41,10 +41,19 @@ def test_one_slot_serves_jobs_that_time_out_and_are_answered(harness: ProcessHar
         harness.assert_consistent()
 
 
+def test_batch_worker_leaves_a_waiting_job_and_runs_an_answered_one(harness: ProcessHarness) -> None:
+    job_id = int(answer_tasks.wait_a_week.enqueue("a").id)
+    for state in ("scheduled", "done"):
+        assert harness.worker("--batch", "--pool", "threads", wait=False).wait() == 0
+        harness.assert_job(job_id, state=state)
+        send_answer("a")
+
+
 def test_long_waits_raise_no_alert(harness: ProcessHarness) -> None:
     chain(answer_tasks.wait_a_week.s("a"), tasks.noop.s()).enqueue()
+    answer_tasks.wait_a_week.enqueue("a")
     harness.worker()
-    harness.wait(lambda: harness.states() == {"scheduled": 1, "blocked": 1}, harness.logs)
+    harness.wait(lambda: harness.states() == {"scheduled": 1, "blocked": 2}, harness.logs)
     columns = ("enqueued_at", "started_at", "last_attempted_at", "run_after")
     harness.sql(
         f"UPDATE django_pgqueue_job SET {', '.join(f"{c} = {c} - interval '5 days'" for c in columns)}"
@@ -68,3 +77,12 @@ def test_twelve_calls_in_once_run_together_on_four_connections(harness: ProcessH
         harness.open(step)
     harness.wait_all_done(12)
     assert not harness.count("django_pgqueue_failure")
+
+
+@pytest.mark.threads
+def test_once_keeps_a_pooled_session_that_a_wrapper_has_changed(harness: ProcessHarness) -> None:
+    pytest.importorskip("psycopg_pool")
+    job_id = int(answer_tasks.select_schema_before_each_query.using(max_attempts=1).enqueue().id)
+    settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": {"max_size": 4}}}
+    harness.worker("--concurrency", "12", "--batch", settings=settings, wait=False).wait()
+    harness.assert_job(job_id, state="done")

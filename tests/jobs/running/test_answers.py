@@ -10,11 +10,13 @@ from io import StringIO
 from types import SimpleNamespace
 
 import pytest
+import time_machine
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import NotSupportedError, connection, transaction
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_pgqueue import (
     AnswerTimeout,
@@ -29,6 +31,7 @@ from django_pgqueue import (
 from django_pgqueue.jobs.answers import SEND_ANSWER
 from django_pgqueue.maintenance.promote import promote_due_jobs, seconds_until_next_due_job
 from django_pgqueue.models import Answer, Failure, Job
+from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.tasks.middleware import Middleware
 from django_pgqueue.testing import assert_idempotent, run_jobs
 from tests.support.concurrency import session
@@ -190,6 +193,23 @@ def test_timeouts_of_consecutive_waits_add_up(at, state) -> None:
     result = remind.enqueue()
     run_jobs(until_idle=True, at=at)
     assert get_job(result).state == state
+
+
+@pytest.mark.parametrize("offset", [-30 * DAY, 30 * DAY])
+@pytest.mark.parametrize("how", ["enqueue", "enqueue_many", "workflow", "unique"])
+def test_mocked_clock_passes_a_deadline_and_keeps_an_early_answer(offset, how) -> None:
+    with time_machine.travel(timezone.now() + offset, tick=False) as clock:
+        send_answer("early")
+        if how == "enqueue_many":
+            ask.enqueue_many([("early", "a")])
+        elif how == "workflow":
+            chain(nothing.s(), ask.s("early", "a")).enqueue()
+        else:
+            ask.using(unique_key="u" if how == "unique" else None).enqueue("early", "a")
+        run_jobs(until_idle=True, raise_errors=True)
+        clock.shift(4 * DAY)
+        with pytest.raises(AnswerTimeout):
+            run_jobs(raise_errors=True)
 
 
 def test_run_now_keeps_the_deadline() -> None:
@@ -477,6 +497,15 @@ def ask_and_enqueue(context):
 def test_task_with_an_early_answer_can_be_tested_for_idempotency() -> None:
     send_answer("a")
     assert_idempotent(ask_and_enqueue)
+
+
+def test_only_an_answered_job_asks_an_autoscaler_for_a_worker() -> None:
+    start(ask_both, "caught")
+    start(ask, "other")
+    assert fetch_worker_demand_by_queue(using="default") == {}
+    send_answer("a")
+    send_answer("b")
+    assert fetch_worker_demand_by_queue(using="default") == {"default": 1}
 
 
 def prune(*options: str) -> str:
