@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ..scenario import Scenario
 from . import (
+    answers,
     claiming,
     connections,
     double_run,
@@ -37,6 +38,7 @@ ALL: list[Scenario] = [
         locks,
         limits,
         workflows,
+        answers,
         environment,
         failover,
         half_open,
