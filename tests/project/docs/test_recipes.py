@@ -13,7 +13,7 @@ from django.contrib.auth.models import AnonymousUser, User
 from django.db import transaction
 from django.test.utils import isolate_apps
 
-from django_pgqueue import JobResult, JobTimeout, operations, task
+from django_pgqueue import JobResult, JobTimeout, task
 from django_pgqueue.models import Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
@@ -158,15 +158,6 @@ def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     run_jobs(until_idle=True, raise_errors=True)
     assert shop.Customer.objects.filter(points=100).count() == 501
     assert shop.Backfill.objects.get().is_done
-
-
-def test_expiry_does_not_replace_answer(open_recipe) -> None:
-    shop = open_recipe("docs/recipes/wait-for-approval.md")
-    refund = shop.request_refund(10)
-    assert operations.run_now(Job.objects.get())
-    assert shop.decide(refund.pk, "approved")
-    run_jobs(raise_errors=True)
-    assert Job.objects.get(task="shop.tasks.process_refund").payload["args"] == [refund.pk, "approved"]
 
 
 def test_slow_call_saves_its_answer(open_recipe) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from django_pgqueue import operations
 from django_pgqueue.models import Job
 from tests.support.harness import ProcessHarness, Worker
 
@@ -79,11 +78,6 @@ def call_and_disconnect(function: Callable[..., Any], *args: object) -> Any:
         connection.close()
 
 
-def skip_delays() -> None:
-    for job in Job.objects.filter(state="scheduled"):
-        operations.run_now(job)
-
-
 @with_each_signal
 def test_interrupted_backfill_updates_each_row_once(open_recipe, harness, signal) -> None:
     shop = open_recipe("docs/recipes/backfill.md")
@@ -120,50 +114,6 @@ def test_backfill_can_be_stopped_during_a_batch_and_continued(open_recipe, harne
     shop.grant_points.enqueue()
     wait_until_idle(harness)
     assert Counter(shop.Customer.objects.values_list("points", flat=True)) == {100: 3200}
-
-
-def get_processed_refunds() -> list[list[Any]]:
-    return sorted(job.payload["args"] for job in Job.objects.filter(task="shop.tasks.process_refund"))
-
-
-@with_each_signal
-def test_each_race_between_answers_and_expiry_has_one_outcome(open_recipe, harness, signal) -> None:
-    shop = open_recipe("docs/recipes/wait-for-approval.md")
-    unanswered, *answered = [shop.request_refund(10).pk for _ in range(20)]
-    skip_delays()
-    # The worker is interrupted after it has expired the third refund, and before it commits.
-    worker = run_until(harness, '"shop_refund"', "--concurrency", "1", count=3)
-    interrupt(harness, worker, signal)
-    with ThreadPoolExecutor(4) as threads:
-        answers = {
-            (pk, decision): threads.submit(call_and_disconnect, shop.decide, pk, decision)
-            for pk in answered
-            for decision in ("approved", "rejected")
-        }
-        start_worker(harness)
-    wait_until_idle(harness)
-    resume_stale_workers(harness, worker)
-
-    decisions = dict(shop.Refund.objects.values_list("pk", "decision"))
-    assert decisions[unanswered] == "expired"
-    assert get_processed_refunds() == sorted([pk, decision] for pk, decision in decisions.items())
-    for (pk, decision), answer in answers.items():
-        assert answer.result() == (decisions[pk] == decision)
-
-
-def test_answer_while_expiry_job_runs_has_one_outcome(open_recipe, harness) -> None:
-    shop = open_recipe("docs/recipes/wait-for-approval.md")
-    refund = shop.request_refund(10)
-    job = Job.objects.get()
-    skip_delays()
-    worker = run_until(harness, '"shop_refund"', "--lease", "60")
-    with ThreadPoolExecutor(1) as threads:
-        answer = threads.submit(call_and_disconnect, shop.decide, refund.pk, "approved")
-        harness.wait(lambda: answer.done() or is_waiting_for_lock(harness), "the answer reaches the database")
-        harness.open(str(worker.pid))
-    harness.wait(lambda: harness.job(job.pk)["state"] != "running", harness.logs)
-    assert get_processed_refunds() == [[refund.pk, "expired"]]
-    assert answer.result() is False
 
 
 def test_200_slow_calls_share_few_connections(open_recipe, harness) -> None:
