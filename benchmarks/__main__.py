@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from .answers import measure_answers
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
 from .features import measure_features, measure_large_workflows
@@ -29,6 +30,7 @@ BENCHMARKS = {
     "overhead": measure_overhead,
     "features": measure_features,
     "large-workflows": measure_large_workflows,
+    "answers": measure_answers,
     "memory": measure_memory,
     "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,

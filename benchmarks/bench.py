@@ -51,6 +51,7 @@ class WorkloadSizes:
     feature_growth: int = 100
     feature_repeats: int = 5
     sharing_rounds: int = 3
+    waiting_jobs: tuple[int, int] = (100, 100_000)
 
 
 QUICK = WorkloadSizes(
@@ -70,6 +71,7 @@ QUICK = WorkloadSizes(
     feature_growth=2,
     feature_repeats=1,
     sharing_rounds=1,
+    waiting_jobs=(10, 1000),
 )
 
 

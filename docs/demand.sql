@@ -81,6 +81,14 @@ SELECT COALESCE(sum(jobs), 0)::bigint FROM (
         UNION ALL
         SELECT '' FROM due HAVING count(*) = 10000
         UNION ALL
+        -- Jobs whose answer has arrived.
+        SELECT j.queue FROM (
+            SELECT DISTINCT unnest(ARRAY(
+                SELECT job_id FROM django_pgqueue_answer WHERE sent_at IS NOT NULL AND deadline IS NOT NULL
+                ORDER BY id LIMIT 10000)) AS id) AS answered CROSS JOIN LATERAL (
+            SELECT queue, state, run_after FROM django_pgqueue_job WHERE id = answered.id OFFSET 0) AS j
+        WHERE j.state = 'scheduled' AND j.run_after > statement_timestamp()
+        UNION ALL
         -- Jobs for which a limit has capacity. A worker must also store a new limit, and release tokens that are
         -- reserved for jobs that are no longer ready.
         (SELECT allowed.queue FROM blocked_keys LEFT JOIN capacity USING (key) CROSS JOIN LATERAL (

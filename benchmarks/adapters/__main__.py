@@ -87,6 +87,7 @@ COMMANDS = {
     # Only the environment of django_pgqueue can import this module.
     "feature": lambda *arguments: import_module("benchmarks.adapters.features").time_case(*arguments),
     "wait": lambda *arguments: import_module("benchmarks.adapters.features").time_wait(*arguments),
+    "wake-up": lambda *arguments: import_module("benchmarks.adapters.answers").time_wake_up(*arguments),
 }
 
 print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))

@@ -44,7 +44,7 @@ from ..constants import (
 from ..db.sql import LACKS_RESULT
 from ..formatting import clamp_datetime_for_display, format_duration, format_number
 from ..jobs.late_results import build_death_failures
-from ..models import Event, Failure, Job, Prerequisite, Queue, Rejection
+from ..models import Answer, Event, Failure, Job, Prerequisite, Queue, Rejection
 from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ..models.fields import TextArrayField
 from ..models.querysets import (
@@ -102,6 +102,7 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
         is_queue_paused: bool
         queue_concurrency: int | None
         has_needs: bool
+        has_answers: bool
         starts_workflow: bool
         known_headers: dict[str, object]
         child_ids: list[int]
@@ -308,6 +309,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         starts_workflow=Exists(Job.objects.filter(workflow_id=OuterRef("pk"))),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
+        has_answers=Exists(Answer.objects.filter(job=OuterRef("pk"))),
         known_headers=JSONObject(
             **{name: F(f"headers__{name}") for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
         ),

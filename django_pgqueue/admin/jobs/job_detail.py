@@ -32,6 +32,7 @@ from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
+from ...monitoring.answers import fetch_shown_answers
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.explain import JobHistory, PrerequisiteOrDependentList, get_dependents, get_job_history
 from ...monitoring.history import (
@@ -104,6 +105,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
             for column, title in titles.items()
             if getattr(row, f"{column}_size") is not None and getattr(row, f"{column}_text") != "null"
         },
+        "answers": fetch_shown_answers(row, redact, using=using),
         "last_failure": history.last_failure,
         "external_id": _get_redacted_external_id(history, redact),
         "parent_job": history.parent,

@@ -29,7 +29,7 @@ from ...constants import (
     parse_row_id,
 )
 from ...formatting import format_number, get_first_line
-from ...models import Failure, Job
+from ...models import Answer, Failure, Job
 from ...models.event import select_postponement
 from ...models.querysets import match_workflow
 from ...monitoring.arguments import JobValueReader
@@ -214,6 +214,10 @@ class JobChangeList(BoundedChangeList):
             self.exact_match_ids = (
                 *external_matches,
                 *find_jobs_by_unique_key(identifier),
+                *Answer.objects.using(jobs.db)
+                .filter(key=identifier)
+                .exclude(job=None)
+                .values_list("job", flat=True),
                 *([] if job_id is None else [job_id]),
             )
             if external_matches and job_id is None:  # A number is likely to be an argument too.

@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 def test_quick_benchmarks_finish(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
-    options = ["--quick", "--only", "overhead", "features", "idle", "rate-limits", "--output", str(output)]
+    names = ["overhead", "features", "answers", "idle", "rate-limits"]
+    options = ["--quick", "--only", *names, "--output", str(output)]
     env = {key: value for key, value in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
     process = subprocess.run(
         [sys.executable, "-m", "benchmarks", *options],
@@ -33,6 +34,7 @@ def test_quick_benchmarks_finish(tmp_path: Path) -> None:
         "flush",
         "overhead",
         "features",
+        "answers",
         "rate",
     }
     assert "A chain | 5 |" in render_features(results)

@@ -3,6 +3,7 @@
 Each version's worker serves a queue with the version's name.
 """
 
+import django_pgqueue
 from django_pgqueue import chain, operations
 from django_pgqueue.models import Schedule
 
@@ -38,3 +39,18 @@ def create_schedule():
         rule="every 1 seconds",
         queue="ticks",
     )
+
+
+def ask(seconds_by_key):
+    return {
+        key: int(tasks.wait_for_answer.enqueue(key, seconds).id) for key, seconds in seconds_by_key.items()
+    }
+
+
+def answer(*keys):
+    for key in keys:
+        django_pgqueue.send_answer(key, "yes")
+
+
+def delete(job_id):
+    return bool(operations.delete(job_id))

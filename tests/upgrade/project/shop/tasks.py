@@ -187,3 +187,10 @@ def celery_retry(self, label, **retry_options):
     record(label, f"{self.request.retries} retries")
     if not self.request.retries:
         raise self.retry(countdown=0, **retry_options)
+
+
+@task(takes_context=True, queue_name="new")
+def wait_for_answer(context, key, seconds):
+    """Only the current code can run this."""
+    context.once("ask", record, key, "asked")
+    record(key, context.receive_answer(key, timeout=timedelta(seconds=seconds), default="timeout"))

@@ -7,7 +7,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 
 
 class Migration(migrations.Migration):
-    dependencies = [("django_pgqueue", "0010_reset_next_run")]
+    dependencies = [("django_pgqueue", "0012_identify_old_workflows")]
 
     operations = [
         migrations.CreateModel(
