@@ -46,6 +46,7 @@ VALID_VALUES = {
     "unique_key": "report",
     "unique_until": "start",
     "on_duplicate": "replace",
+    "max_delay": MINUTE,
     "expires": MINUTE,
     "schedule": Cron("0 3 * * *"),
     "middleware": [Middleware],
@@ -83,11 +84,12 @@ def declare(decorator: Any, **options: Any) -> tuple[Any, dict[str, Any]]:
 
 @pytest.mark.parametrize("name", TaskOptions.__annotations__)
 def test_both_decorators_treat_each_option_alike(name: str) -> None:
-    declared, registrations = declare(task, **{name: VALID_VALUES[name]})
+    needed = {"on_duplicate": "replace"} if name == "max_delay" else {}
+    declared, registrations = declare(task, **needed, **{name: VALID_VALUES[name]})
     assert isinstance(declared, Task)
     assert registrations.keys() == REGISTERED_OPTIONS.keys() & {name}
     for value in (VALID_VALUES[name], None, "wrong", ["wrong"], -1000):
-        assert declare(djangos_task, **{name: value}) == declare(task, **{name: value})
+        assert declare(djangos_task, **needed, **{name: value}) == declare(task, **needed, **{name: value})
 
 
 @pytest.mark.parametrize("decorator", DECORATORS)
