@@ -27,8 +27,8 @@ def build_failure(
     if job.is_interrupted_by_cancellation or job.delivered_cancellation:
         kind = FailureKind.CANCELLED  # An error in the cleanup does not fail the job.
     delay = get_next_retry_delay(
-        attempt=lease.attempt,
-        max_attempts=lease.max_attempts,
+        attempt=lease.backoff_attempt,
+        max_attempts=lease.backoff_attempt + lease.max_attempts - lease.attempt,
         exception=error,
         policies=(job.options.backoff, backend.backoff),
         no_retry_on=job.options.no_retry_on if may_retry else (BaseException,),
