@@ -125,9 +125,9 @@ def test_lost_lease_pauses_nothing() -> None:
     run_unblock(KEY)
     (lease,) = claim(worker="A")
     newer = expire_and_reclaim(lease)
-    store.JobStore("default").pause_limit(lease, HOUR)
+    store.JobStore("default").pause_limit(lease, KEY, HOUR)
     assert get_pause() is None
-    store.JobStore("default").pause_limit(newer, HOUR)
+    store.JobStore("default").pause_limit(newer, KEY, HOUR)
     assert get_pause()
 
 
