@@ -279,6 +279,7 @@ def test_job_ids_and_generations_are_64_bits_wide() -> None:
         ("django_pgqueue_limitstate", "reserved_tokens"),
         ("django_pgqueue_job", "attempts"),
         ("django_pgqueue_job", "max_attempts"),
+        ("django_pgqueue_job", "declared_max_attempts"),
         ("django_pgqueue_job", "priority"),
         ("django_pgqueue_job", "limit_concurrency"),
         ("django_pgqueue_prerequisite", "position"),

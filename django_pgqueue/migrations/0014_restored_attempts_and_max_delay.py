@@ -6,7 +6,7 @@ from django_pgqueue.migrations._operations import PostgresSQL
 
 
 class Migration(migrations.Migration):
-    dependencies = [("django_pgqueue", "0010_reset_next_run")]
+    dependencies = [("django_pgqueue", "0013_answers")]
 
     operations = [
         PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),
