@@ -18,7 +18,9 @@ from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from ..constants import MAX_ACTOR, EventKind
+from ..db.errors import first_line_of_error
 from ..exceptions import InvalidPayload
+from ..log import log_extra, logger
 from ..models import Event
 from ..redaction import REDACTED
 from ..serialization import (
@@ -81,7 +83,13 @@ def _enqueue_and_record(
     events = Event.objects.using(database)
     with transaction.atomic(using=database):
         last_event_id = events.aggregate(id=Max("pk", default=0))["id"]
-        result = task.enqueue(*args, **kwargs)
+        try:
+            result = task.enqueue(*args, **kwargs)
+        except InvalidPayload, InvalidTask, TypeError:
+            raise
+        except Exception as error:  # Middleware and key functions can raise anything.
+            logger.exception("Could not enqueue %s.", task.module_path, extra=log_extra("not_enqueued"))
+            raise InvalidTask(f"{type(error).__name__}: {first_line_of_error(error)}") from error
         job_id = int(result.id)
         outcome: Literal["enqueued", "duplicate", "replaced"] = "enqueued"
         if result.existing:  # Only this event tells a replaced job from an unchanged one.

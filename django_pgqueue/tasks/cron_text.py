@@ -39,6 +39,8 @@ def describe_cron_expression(text: str) -> str:
     ]
     if not cron.day_and and any(_matches_every_value(index, parts[index]) for index in (2, 4)):
         parts[2] = parts[4] = "*"  # Either field is enough for a match, and one of them matches every day.
+    elif _matches_every_value(4, parts[4]):
+        parts[4] = "*"
     explanation = CronSim(" ".join(parts), _ANY_TIME).explain()
     if cron.day_and:  # A field that has lost its `*` makes cronsim assume that either day field is enough.
         explanation = explanation.replace(" and on ", " if it's on ")
@@ -92,7 +94,7 @@ def _explain_invalid_term(index: int, term: str) -> str:
         return f"the step in {term!r} must be a whole number of at least 1."
     invalid = [end for end in ends if not _is_valid_term(index, end)]
     if len(ends) == 2 and not invalid and not re.search("[*#]|(?<!U)L", values.upper()):
-        return f"the range {values!r} cannot wrap around, so write a list such as SAT,SUN or 22-23,0-2."
+        return f"the range {values!r} cannot wrap around, so write a list such as FRI-SUN,MON or 22-23,0-2."
     value = invalid[0] if invalid and invalid[0] else term
     return f"the {_FIELDS[index].unit} must be {_FIELDS[index].values}, not {value!r}."
 

@@ -331,7 +331,7 @@ def test_rule_has_readable_description(rule: str, description: str) -> None:
 @pytest.mark.parametrize(
     ("rule", "wraps"),
     [
-        ("0 3 * * SAT-SUN", True),
+        ("0 3 * * SAT-MON", True),
         ("0 22-2 * * *", True),
         ("0 25 * * MON-FRI", False),
         ("0 9-24 * * *", False),
