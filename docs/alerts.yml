@@ -32,6 +32,13 @@ groups:
           severity: warning
         annotations:
           summary: Long-running jobs occupy a concurrency limit and block other jobs.
+      - alert: LimitPaused
+        expr: max by (database) (pgqueue_problems_by_kind{kind="paused_limit"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Jobs are waiting too long for a limit that a job has paused.
       - alert: RateLimitUnused
         expr: max by (database) (pgqueue_problems_by_kind{kind="unused_rate"}) > 0
         for: 5m

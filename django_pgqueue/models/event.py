@@ -28,7 +28,7 @@ class Event(models.Model):
 
     Attributes:
         job_id: The job's ID. It is not a foreign key, so the event remains after the job is deleted. It is
-            negative in the rows that keep an admin form from acting twice.
+            negative in the rows that keep an admin form from acting twice, and 0 in those of `operations.changes`.
         generation: The job's generation at the time of the event.
         actor: The worker or user that made the change.
         previous_state: The job's state before an operation, such as a retry or a cancellation, changed the

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from fractions import Fraction
+from math import ceil
+from typing import Any
 
+from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 
+from ..constants import RATE_PER
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_dicts
 from ..formatting import format_number
+from ..models import LimitState
 from ..policies.limits import EFFECTIVE_LIMITS, IS_LIMIT_PAUSED
+from ..redaction import redact_secrets
 from .counts import count_jobs_by_limit
-from .keys import unmask_limit_key
+from .keys import mask_limit_keys, unmask_limit_key
+
+MAX_PAUSED_LIMITS = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,18 +94,18 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 def format_rate(rate: float) -> str:
     """Format a rate limit, given in job starts per second, as text such as "100/m", which `parse_rate()` accepts.
 
-    Prefer the shortest time unit (second, minute, hour or day) for which the count is an integer.
+    The text stands for the same rate, with as few of a unit as possible, as in "1/7m", and then the shortest unit.
     """
+    choices = []
     for unit, seconds in _RATE_UNITS.items():
-        count = rate * seconds
-        if round(count) >= 1 and abs(count - round(count)) < 1e-9 * count:
-            return f"{round(count)}/{unit}"
-    days = 1 / (rate * _RATE_UNITS["d"])
-    if abs(days - round(days)) < 1e-9 * days:
-        return f"1/{round(days)}d"
-    unit = next((unit for unit, seconds in _RATE_UNITS.items() if rate * seconds >= 1), "d")
-    count = rate * _RATE_UNITS[unit]
-    return f"{count:.3g}/{unit}" if count < 100 else f"{count:.0f}/{unit}"
+        exact = Fraction(rate) * seconds
+        # parse_rate() limits both the period and the digits of the count.
+        if most := min(int(RATE_PER.maximum.total_seconds()) // seconds, (10**13 - 1) // ceil(exact)):
+            nearest = exact.limit_denominator(most)
+            error = max(abs(nearest / exact - 1), 1e-12)  # A smaller error comes from the float.
+            choices.append((error, nearest.denominator, nearest.numerator, unit))
+    _error, units, count, unit = min(choices)
+    return f"{count}/{units if units > 1 else ''}{unit}"
 
 
 # Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL
@@ -116,6 +125,23 @@ LIMIT_SETTINGS = f"""
 def fetch_limit_settings(keys: Sequence[str], *, using: str) -> list[LimitStatus]:
     """Return the status of each limit without counting its jobs, so `active` and `blocked` are 0."""
     return [LimitStatus(**row) for row in fetch_dicts(LIMIT_SETTINGS, {"keys": list(keys)}, using)]
+
+
+def fetch_paused_limits(
+    *, using: str, redact: Callable[[Any], Any] = redact_secrets, **filters: Any
+) -> list[LimitStatus]:
+    """Return the settings of the limits that jobs have paused, longest pause first, with masked keys."""
+    paused = (
+        LimitState.objects.using(using).filter(paused_until__gt=Now(), **filters).order_by("-paused_until")
+    )
+    if not (keys := list(paused.values_list("key", flat=True)[:MAX_PAUSED_LIMITS])):
+        return []
+    pairs = zip(
+        fetch_limit_settings(keys, using=using),
+        mask_limit_keys(keys, using=using, redact=redact),
+        strict=True,
+    )
+    return [replace(limit, key=key) for limit, key in pairs if limit.paused_for]
 
 
 def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:

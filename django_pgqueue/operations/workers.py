@@ -11,8 +11,9 @@ from django.utils.translation import gettext as _
 from ..constants import MAX_ACTOR
 from ..db.routing import get_queue_database
 from ..models import Worker
-from ..monitoring.workers import WorkerHealth, WorkerStatus, fetch_workers
+from ..monitoring.workers import WorkerHealth, WorkerStatus, describe_served_queues, fetch_workers
 from ..serialization import sanitize_text
+from .changes import record_change
 
 
 def worker_status(*, using: str | None = None) -> list[WorkerStatus]:
@@ -47,7 +48,7 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
 
     Args:
         worker_id: The worker's ID, as listed by `worker_status()`.
-        by: The name to record in `Worker.drain_requested_by`.
+        by: The name to record in `Worker.drain_requested_by` and the admin's history.
         using: The database alias. Defaults to the queue's database.
 
     Returns:
@@ -56,7 +57,18 @@ def drain_worker(worker_id: str, /, *, by: str = "", using: str | None = None) -
     Raises:
         ValueError: If the worker does not exist.
     """
-    using = get_queue_database(using)
+    status = request_drain(worker_id, by=by, using=get_queue_database(using))
+    record_change(Worker, worker_id, describe_drain(status), by=by, using=using)
+    return status
+
+
+def describe_drain(worker: WorkerStatus) -> str:
+    """Return the entry for the admin's history. It names the queues, because the worker's row will be deleted."""
+    return f"{_('Drain')} ({describe_served_queues(worker.queues, worker.excluded)})"
+
+
+def request_drain(worker_id: str, *, by: str, using: str) -> WorkerStatus:
+    """Drain a worker without recording the change, which the admin does in Django's log."""
     if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
         raise _build_unknown_worker_error(worker_id)
     queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)

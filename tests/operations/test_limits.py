@@ -73,8 +73,8 @@ def test_set_limit_validates_arguments(key: str, params: dict[str, Any], message
 
 @pytest.mark.parametrize(
     ("rate", "text"),
-    [(5.0, "5/s"), (100 / 60, "100/m"), (1 / 60, "1/m"), (10 / 3600, "10/h"), (1 / 86400, "1/d"), (0.7123, "42.7/m"),
-     (1 / 864000, "1/10d")],
+    [(5.0, "5/s"), (100 / 60, "100/m"), (1 / 60, "1/m"), (10 / 3600, "10/h"), (1 / 86400, "1/d"), (0.7, "42/m"),
+     (1 / 864000, "1/10d"), (1 / 420, "1/7m"), (1000 / 2592000, "100/3d"), (0.7123, "64107/25h")],
 )  # fmt: skip
 def test_format_rate_chooses_readable_unit(rate: float, text: str) -> None:
     assert format_rate(rate) == text

@@ -17,6 +17,7 @@ from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.stalls import fetch_stalled_limits
 from django_pgqueue.policies.limits import LimitStatePruner
 from django_pgqueue.testing import run_jobs
+from tests.admin.helpers import get_page_text
 from tests.policies.test_limits import run_unblock
 from tests.policies.test_limits_ordered import explain
 from tests.support.concurrency import session
@@ -102,7 +103,7 @@ def skip_pause(key: str) -> None:
     LimitState.objects.filter(key=key).update(paused_until=Now())
 
 
-@pytest.mark.parametrize("end", [operations.clear_limit, skip_pause])
+@pytest.mark.parametrize("end", [operations.clear_limit, operations.resume_limit, skip_pause])
 def test_jobs_continue_once_the_pause_has_ended(end) -> None:
     call_api.enqueue_many([(0, 60), (1,)])
     run_jobs()
@@ -114,7 +115,7 @@ def test_jobs_continue_once_the_pause_has_ended(end) -> None:
 def test_ordered_key_resumes_early_as_the_manual_says() -> None:
     first, _ = call_api.using(limit=Limit("hooks", ordered=True)).enqueue_many([(0, 60), (1,)])
     run_jobs()
-    assert [operations.clear_limit("hooks") for _ in range(2)] == [True, False]
+    assert [operations.resume_limit("hooks") for _ in range(2)] == [True, False]
     operations.run_now(first)
     run_jobs()
     assert calls == [0, 0, 1]
@@ -153,12 +154,13 @@ def test_pause_and_its_job_are_shown(admin_client) -> None:
     run_jobs()
     assert f"job {first.id} (scheduled) has paused the limit" in explain(second.id)
     page = admin_client.get(f"/admin/django_pgqueue/limitstate/{quote(KEY)}/change/")
-    assert f"Job {first.id} has paused" in page.text
+    assert f"Job {first.id} has paused" in get_page_text(page)
     assert fetch_stalled_limits(MINUTE, using="default") == []
     Job.objects.update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
     Job.objects.filter(pk=first.id).update(started_at=Now() - HOUR)
     (stall,) = fetch_stalled_limits(MINUTE, using="default")
-    assert (stall.is_held, stall.longest_running.job_id, stall.blocked) == (True, int(first.id), 1)
+    assert (stall.is_held, stall.longest_running, stall.blocked) == (True, None, 1)
+    assert 59 * MINUTE < stall.paused_for <= HOUR
 
 
 def test_immediate_backend_pauses_nothing(settings) -> None:

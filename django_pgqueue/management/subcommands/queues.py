@@ -1,4 +1,4 @@
-"""`manage.py pgqueue queues`: pause and resume queues."""
+"""`manage.py pgqueue queues`: pause and resume queues, and resume limits."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from ..filters import parse_future_time
 class Command(BasePgQueueCommand):
     """Pause and resume queues for all workers."""
 
-    help = "Pauses and resumes queues."
+    help = "Pauses and resumes queues, and resumes a limit that a job has paused."
     examples = ("pause emails --until 2h", "resume emails")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the `pause` and `resume` actions and their options."""
+        """Add the actions and their options."""
         actions = ActionSubparsers(parser)
         action = actions.add(
             "pause",
@@ -64,16 +64,25 @@ class Command(BasePgQueueCommand):
             metavar="QUEUE",
             help="Queue names, or '*' to undo `pause '*'`. Queues paused by name must be resumed by name.",
         )
+        add_changed_by_option(action)
         _add_force_option(action)
+
+        action = actions.add(
+            "resume-limit", "End a limit's pause, and keep its overrides.", examples=["payments"]
+        )
+        action.add_argument("key", metavar="KEY", help="The limit key, as `pgqueue status` lists it.")
+        add_changed_by_option(action)
 
     @translation.override(None)
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the selected action and print the status of the affected queues."""
         using, action = get_database_alias(options["database"]), options["action"]
-        names = list(dict.fromkeys(options["queues"]))
         with database_errors_as_command_error():
             enable_autocommit(using)
             try:
+                if action == "resume-limit":
+                    return self._resume_limit(options["key"], options["by"] or get_system_user(), using)
+                names = list(dict.fromkeys(options["queues"]))
                 replaced_ends = _change_queues(names, options, using)
             except (TypeError, ValueError) as error:
                 raise usage_error(str(error)) from None
@@ -91,6 +100,11 @@ class Command(BasePgQueueCommand):
                     f"Queue {queue.name!r} is still paused because all queues are paused."
                     " Run: manage.py pgqueue queues resume '*'"
                 )
+
+    def _resume_limit(self, key: str, by: str, using: str) -> None:
+        if not operations.resume_limit(key, by=by, using=using):
+            raise usage_error("No job has paused this limit. `pgqueue status` lists the paused keys.")
+        self.stdout.write("Resumed the limit. The job that paused it keeps its delay.")
 
     def _print_table(self, queues: list[QueueOverview]) -> None:
         rows: list[tuple[str, ...]] = [
@@ -125,7 +139,7 @@ def _change_queues(names: list[str], options: dict[str, Any], using: str) -> lis
     operation: Callable[..., object] = operations.resume_queue
     if options["action"] == "pause":
         until = None if options["until"] is None else parse_future_time("--until", options["until"])
-        operation = partial(operations.pause_queue, until=until, by=options["by"] or get_system_user())
+        operation = partial(operations.pause_queue, until=until)
     for name in names:
         validate_queue_name(name)
     if not options["force"] and (problem := _describe_unknown_queues(_fetch_queues(names, using), using)):
@@ -133,7 +147,7 @@ def _change_queues(names: list[str], options: dict[str, Any], using: str) -> lis
     timed = Queue.objects.using(using).filter(HAS_ACTIVE_PAUSE, name__in=names, resume_at__isnull=False)
     replaced_ends = list(timed.order_by("name").values_list("name", "resume_at"))
     for name in names:
-        operation(name, using=using)
+        operation(name, by=options["by"] or get_system_user(), using=using)
     return replaced_ends
 
 

@@ -21,6 +21,7 @@ from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, ReclaimedJob, Severity
+from ...monitoring.limits import LimitStatus, fetch_paused_limits
 from ...monitoring.overview import Overview, fetch_recently_reclaimed_jobs
 from ...monitoring.queues import format_job_count
 from ...monitoring.workers import WorkerHealth, WorkerStatus
@@ -47,7 +48,7 @@ _SEVERITY_ORDER = (
     QueueHealth.UNKNOWN,
     QueueHealth.IDLE,
 )
-type _Status = tuple[Overview, list[ReclaimedJob]]
+type _Status = tuple[Overview, list[ReclaimedJob], list[LimitStatus]]
 
 
 class Command(BasePgQueueCommand):
@@ -65,7 +66,11 @@ class Command(BasePgQueueCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Print the status of each database, and fail if a database is unavailable."""
         statuses = fetch_status_of_databases(
-            lambda using: (operations.overview(using=using), list(fetch_recently_reclaimed_jobs(using))),
+            lambda using: (
+                operations.overview(using=using),
+                list(fetch_recently_reclaimed_jobs(using)),
+                fetch_paused_limits(using=using),
+            ),
             aliases=get_database_aliases(options["database"]),
             timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
         )
@@ -96,13 +101,13 @@ class Command(BasePgQueueCommand):
 def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
     """Return a single database's overview, or an object with each database's overview or error."""
     by_alias = {
-        alias: {"error": status} if isinstance(status, str) else _serialize_overview(status[0])
+        alias: {"error": status} if isinstance(status, str) else _serialize_overview(status[0], status[2])
         for alias, status in statuses.items()
     }
     return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
 
 
-def _serialize_overview(overview: Overview) -> dict[str, Any]:
+def _serialize_overview(overview: Overview, paused: list[LimitStatus]) -> dict[str, Any]:
     """Return the overview as JSON data. Explicit keys keep the output stable when a class gains attributes."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
@@ -110,6 +115,9 @@ def _serialize_overview(overview: Overview) -> dict[str, Any]:
         "at": overview.at,
         "problems": [_select_attributes(problem, problem_keys) for problem in overview.problems],
         "queues": [_serialize_queue(queue) for queue in overview.queues],
+        "paused_limits": [
+            _select_attributes(limit, ["key", "paused_for", "paused_by_job_id"]) for limit in paused
+        ],
         "workers": [_serialize_worker(worker) for worker in overview.workers],
         "failures": [_select_attributes(group, failure_keys) for group in overview.failures],
     }
@@ -147,9 +155,11 @@ class StatusReportSection:
     rows: Sequence[Sequence[str]] = ()
 
 
-def build_report_sections(overview: Overview, reruns: list[ReclaimedJob]) -> Iterator[StatusReportSection]:
+def build_report_sections(
+    overview: Overview, reruns: list[ReclaimedJob], paused: Sequence[LimitStatus] = ()
+) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
-    yield _build_problem_section(overview)
+    yield _build_problem_section(overview, paused)
     yield from _build_queue_sections(overview)
     for title, job in (
         ("LONGEST RUNNING", overview.longest_running),
@@ -173,7 +183,7 @@ def _format_heading(title: str, summary: str) -> str:
     return f"{title}  {summary}"
 
 
-def _build_problem_section(overview: Overview) -> StatusReportSection:
+def _build_problem_section(overview: Overview, paused: Sequence[LimitStatus]) -> StatusReportSection:
     rows = [
         (str(problem.severity.label), escape_unprintable(f"{problem.text} -> {problem.hint}"))
         for problem in overview.problems
@@ -184,6 +194,10 @@ def _build_problem_section(overview: Overview) -> StatusReportSection:
         if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
             rows.append((str(queue.health.label), escape_unprintable(text)))
+    for limit in paused:
+        left = format_duration(limit.paused_for or timedelta(0))
+        text = f"Limit {limit.key}: paused by job {limit.paused_by_job_id}, resumes in {left}"
+        rows.append((str(QueueHealth.PAUSED.label), escape_unprintable(text)))
     return StatusReportSection(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 
