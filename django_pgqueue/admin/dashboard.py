@@ -285,6 +285,8 @@ def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str
             return admin_url("job_changelist", queue=problem.subject), _("View jobs")
         case health.STALLED_LIMIT:
             return admin_url("job_changelist", state="blocked"), _("View jobs")
+        case health.PAUSED_LIMIT:
+            return admin_url("limitstate_change", problem.subject), _("View limit")
         case health.NO_WORKER:
             return admin_url("worker_changelist"), _("View workers")
         case health.TOO_MANY_QUEUES | QueueHealth.PAUSED:

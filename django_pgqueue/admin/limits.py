@@ -1,4 +1,4 @@
-"""The admin for concurrency and rate limits, which shows their usage and edits their overrides."""
+"""The admin for concurrency and rate limits, which shows their usage, edits their overrides and resumes them."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from django import forms
-from django.contrib import admin
+from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.models import LogEntry
+from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import ChangeList
-from django.core.exceptions import ValidationError
+from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import Model, Q, QuerySet
-from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
+from django.db.models.functions import Now
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import URLPattern, path
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -22,14 +23,15 @@ from ..conf import get_health_thresholds
 from ..constants import BURST, LIMIT_CONCURRENCY, ORDERED, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
-from ..models import LimitState
+from ..models import Job, LimitState
 from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
 from ..monitoring.health import describe_stalled_limit
 from ..monitoring.keys import build_key_mask, mask_limit_keys, unmask_limit_key
 from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
 from ..monitoring.stalls import fetch_stalled_limits
-from ..operations.limits import save_limit_overrides
+from ..operations.limits import resume_limit, save_limit_overrides
 from ..parsing import parse_rate
+from ..redaction import REDACTED
 from ..tasks.limits import get_default_rate_limit_burst
 from . import display
 from .base import ChangeTrackingModelForm, get_job_redactor
@@ -52,14 +54,13 @@ def limit_key(limit: LimitRow) -> str:
 def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     """Return the variant and the label of the limit's badge, and a sentence that explains its state."""
     status = limit.status
-    if limit.stall is not None:
-        return "failed", _("stalled"), describe_stalled_limit(limit.stall, limit.shown_key)
-    if status.concurrency == 0:
-        return "scheduled", _("paused"), _("The concurrency is 0, so no job is unblocked.")
+    stopped = _("The concurrency is 0, so no job is unblocked.") if status.concurrency == 0 else ""
     if status.paused_for is not None:
-        text = _("Job %(job)s has paused the limit, which resumes in %(time)s.")
-        parts = {"job": status.paused_by_job_id, "time": format_duration(status.paused_for)}
-        return "scheduled", _("paused"), text % parts
+        return "scheduled", _("paused, %(time)s left") % {"time": format_duration(status.paused_for)}, stopped
+    if stopped:
+        return "scheduled", _("paused"), stopped
+    if limit.stall is not None and not limit.stall.paused_for:
+        return "failed", _("stalled"), describe_stalled_limit(limit.stall, limit.shown_key)
     if limit.active.value is None:
         return "cancelled", _("unknown"), ""
     counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
@@ -68,6 +69,17 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     if status.active or status.blocked:
         return "done", _("busy"), counts
     return "ready", _("idle"), counts
+
+
+def _describe_pause(limit: LimitRow) -> str:
+    job_id, paused_for = limit.status.paused_by_job_id, limit.status.paused_for
+    if paused_for is None:
+        return ""
+    job = display.render_link(display.admin_url("job_change", job_id), str(job_id))
+    if not Job.objects.using(get_queue_database()).filter(pk=job_id or 0).exists():
+        job = _("%(job)s (deleted)") % {"job": job_id}
+    text = _("Job {job} has paused the limit, which resumes in {time}.")
+    return format_html(text, job=job, time=format_duration(paused_for))
 
 
 @admin.display(description=gettext_lazy("state"))
@@ -134,6 +146,25 @@ def first_job_in_line(limit: LimitRow) -> str:
     if (job_id := limit.status.head_id) is None:
         return display.EMPTY_VALUE
     return display.render_link(display.admin_url("job_change", job_id), str(job_id))
+
+
+class LimitStateFilter(ChoiceFilter):
+    """List only the limits that are paused or stalled."""
+
+    title = gettext_lazy("state")
+    parameter_name = "state"
+
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
+        """Return the choices "paused" and "stalled"."""
+        return [("paused", _("paused")), ("stalled", _("stalled"))]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the limits whose badge shows the selected state."""
+        if self.value() == "stalled":
+            stalls = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=queryset.db)
+            return queryset.filter(pk__in=[stall.key for stall in stalls if not stall.paused_for])
+        is_paused = Q(paused_until__gt=Now()) | Q(concurrency_override=0)
+        return queryset.filter(is_paused) if self.value() == "paused" else queryset
 
 
 class HasOverrideFilter(ChoiceFilter):
@@ -215,16 +246,28 @@ class LimitOverrideForm(ChangeTrackingModelForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        if self.instance.burst_override == self._choose_burst(self.instance.rate_override):
+        limit = self.instance
+        if not limit.is_burst_explicit and limit.burst_override == self._choose_burst(limit.rate_override):
             self.initial["burst_override"] = None
 
-    def get_changes(self) -> dict[str, Any]:
-        """Return the columns to save. Workers read only these, so a blank burst may need a value."""
-        changes = {name: self.cleaned_data[name] for name in self.changed_data}
-        is_blank = changes.get("burst_override", self.initial["burst_override"]) is None
-        if is_blank and changes.keys() & {"rate_override", "burst_override"}:
-            changes["burst_override"] = self._choose_burst(self.cleaned_data["rate_override"])
-        return changes
+    def clean(self) -> dict[str, Any]:
+        """Refuse a change that would have no effect, and set `changes` to the columns to save."""
+        data: dict[str, Any] = super().clean() or self.cleaned_data
+        self.changes = {name: data[name] for name in self.changed_data if name in data}
+        if (self.changes.get("concurrency_override") or 0) > 1 and self.instance.status.is_ordered:
+            text = _("This limit is ordered, so it runs one job at a time. Enter 0 or 1, or leave it blank.")
+            self.add_error("concurrency_override", text)
+        if self.changes.keys() & {"rate_override", "burst_override"} and not self.errors:
+            values = {**self.initial, **self.changes}
+            rate, burst = values["rate_override"], values["burst_override"]
+            if burst and not (rate or self.instance.rate):
+                self.add_error(
+                    "burst_override", _("A burst needs a rate. Enter a rate, or leave this blank.")
+                )
+            self.changes["is_burst_explicit"] = bool(burst)
+            if not burst:  # Workers read only the column, so a blank burst may need a value.
+                self.changes["burst_override"] = self._choose_burst(rate)
+        return data
 
     def _choose_burst(self, rate: float | None) -> float | None:
         """Return the default burst of an overridden rate, or None if the task has chosen one that is large enough."""
@@ -263,7 +306,7 @@ class LimitAdmin(StatusPageAdmin):
         *display.add_mobile_labels(active_job_count, blocked_job_count),
         *display.add_mobile_labels(effective_limit, declared_limit, overridden_by),
     ]
-    list_filter = [HasOverrideFilter]
+    list_filter = [LimitStateFilter, HasOverrideFilter]
     search_fields = ["key"]
     search_help_text = gettext_lazy("Search by any part of the limit key, such as the task path.")
     fieldsets = [(gettext_lazy("Overrides"), {"fields": LimitState.OVERRIDE_FIELDS})]
@@ -277,13 +320,42 @@ class LimitAdmin(StatusPageAdmin):
         counts = [active_job_count, blocked_job_count, time_until_next_allowed_start]
         if obj.status.is_ordered:
             counts.append(first_job_in_line)
+        url = self.with_preserved_filters(request, display.admin_url("limitstate_resume", obj.shown_key))
+        can_resume = obj.status.paused_for and self.has_change_permission(request, obj)
         return StatusPage(
             title=_("Limit %(key)s") % {"key": obj.shown_key},
             badge=limit_state(obj),
-            summary=[_classify_limit(obj)[2]],
+            summary=[_describe_pause(obj), _classify_limit(obj)[2]],
+            buttons=[(url, _("Resume"))] if can_resume else [],
+            buttons_submit_form=True,
             jobs_url=display.admin_url("job_changelist", limit_key=obj.shown_key),
             details=render_details(obj, [*counts, effective_limit, declared_limit, overridden_by]),
         )
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the URL for the "Resume" button."""
+        view = self.admin_site.admin_view(self.resume_view)
+        return [
+            path("<path:limit_id>/resume/", view, name="django_pgqueue_limitstate_resume"),
+            *super().get_urls(),
+        ]
+
+    def resume_view(self, request: HttpRequest, limit_id: str) -> HttpResponse:
+        """Handle the "Resume" button, which also saves what the user has typed in the limit's form."""
+        url = display.admin_url("limitstate_change", unquote(limit_id))
+        if request.method != "POST":
+            return self.redirect_without_acting(request, url)
+        limit = self.get_object(request, unquote(limit_id))
+        if not self.has_change_permission(request, limit):
+            raise PermissionDenied
+        if limit and (errors := self.save_submitted_form(request, limit)):
+            return errors
+        if limit and resume_limit(limit.key):
+            self.log_change(request, limit, _("Resumed"))
+            self.message_user(request, _("Resumed the limit. The job that paused it keeps its delay."))
+        else:
+            self.message_user(request, f"{_('Not paused')}.", messages.WARNING)
+        return HttpResponseRedirect(self.with_preserved_filters(request, url))
 
     def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Whether the user may change limits."""
@@ -342,36 +414,24 @@ class LimitAdmin(StatusPageAdmin):
         ]
         return queryset.filter(pk__in=[_unmask_key(term), *found]), False
 
-    def history_view(
-        self, request: HttpRequest, object_id: str, extra_context: dict[str, Any] | None = None
-    ) -> HttpResponse:
-        """Show the limit's changes, whether or not its key was masked when they were made."""
-        response = super().history_view(request, object_id, extra_context)
-        if isinstance(response, TemplateResponse) and (context := response.context_data):
-            key = context["object"].key
-            entries = LogEntry.objects.filter(
-                Q(object_id=key) | Q(object_id__endswith=build_key_mask(key)),
-                content_type__app_label=self.opts.app_label,
-                content_type__model=self.opts.model_name,
-            )
-            paginator = self.get_paginator(
-                request, entries.select_related("user").order_by("action_time"), 100
-            )
-            page = paginator.get_page(request.GET.get(context["page_var"]))
-            context.update(
-                object=_copy_with_shown_key(context["object"]),
-                action_list=page,
-                page_range=paginator.get_elided_page_range(page.number),
-                pagination_required=paginator.num_pages > 1,
-            )
-        return response
+    def match_history(self, object_id: str) -> Q:
+        """Select the limit's changes, whether or not its key was masked when they were made."""
+        key = _unmask_key(object_id)
+        return Q(object_id=key) | Q(object_id__endswith=build_key_mask(key))
+
+    def get_history_names(self, names: dict[str, str]) -> dict[str, str]:
+        """Mask the keys that were recorded in full."""
+        keys, redact = [key for key in names if REDACTED not in key], get_job_redactor(self.admin_site)
+        return names | dict(
+            zip(keys, mask_limit_keys(keys, using=get_queue_database(), redact=redact), strict=True)
+        )
 
     def save_model(
         self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
     ) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
-        if changes := form.get_changes():
-            save_limit_overrides(obj.key, changes, by=request.user.get_username())
+        if form.changes:
+            save_limit_overrides(obj.key, form.changes, by=request.user.get_username())
 
 
 def _copy_with_shown_key(limit: LimitRow) -> LimitRow:

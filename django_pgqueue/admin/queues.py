@@ -32,7 +32,7 @@ from ..monitoring.health import QueueHealth, QueueOverview
 from ..monitoring.history import format_timestamp
 from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
 from ..monitoring.queues import QueueStatus, format_job_count
-from ..operations.queues import pause_queue, resume_queue, set_queue_concurrency
+from ..operations.queues import resume_queue, save_queue_pause, set_queue_concurrency
 from . import display
 from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
@@ -312,12 +312,8 @@ class QueueAdmin(StatusPageAdmin):
             if not is_paused:  # A resume time no longer matters.
                 data["resume_at_0"] = data["resume_at_1"] = ""
             request.POST = data  # type: ignore[assignment]
-            form = self.get_form(request, queue, change=True)(data, instance=queue)
-            if not form.is_valid():
-                return self.changeform_view(request, queue_id, form_url=url.partition("?")[0])
-            assert isinstance(form, QueueForm)
-            self.save_model(request, queue, form, change=True)
-            self.log_change(request, queue, form.describe_changes())
+            if errors := self.save_submitted_form(request, queue):
+                return errors
         if self.get_object(request, name) is None:  # A queue that existed only as a pause has no page now.
             url = display.admin_url("queue_changelist")
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
@@ -326,7 +322,7 @@ class QueueAdmin(StatusPageAdmin):
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""
         cleaned_data, status = form.cleaned_data, obj.overview.status
         if cleaned_data["is_paused"] and "resume_at" in form.changed_data:
-            paused = pause_queue(obj.name, until=cleaned_data["resume_at"], by=request.user.get_username())
+            paused = save_queue_pause(obj.name, cleaned_data["resume_at"], by=request.user.get_username())
             self.report_pause(request, status, paused)
         elif "is_paused" in form.changed_data:
             self.change_pause(request, status, is_paused=cleaned_data["is_paused"])
@@ -350,7 +346,7 @@ class QueueAdmin(StatusPageAdmin):
         """Pause or resume a queue and report the result. A queue that is already paused keeps its resume time."""
         after = queue
         if is_paused and not queue.has_pause:
-            after = pause_queue(queue.name, by=request.user.get_username())
+            after = save_queue_pause(queue.name, by=request.user.get_username())
         elif not is_paused and queue.paused_at:
             after = resume_queue(queue.name)
         self.report_pause(request, queue, after)

@@ -1,4 +1,4 @@
-"""The layout that the pages of a queue, a worker, a schedule and a limit share with the job page."""
+"""The layout that the pages of a queue, a worker, a schedule and a limit share with the job page, and their history."""
 
 from __future__ import annotations
 
@@ -6,10 +6,25 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from django.contrib.admin.models import LogEntry
+from django.contrib.admin.utils import quote, unquote
+from django.contrib.contenttypes.models import ContentType
+from django.core.exceptions import PermissionDenied
+from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
 
+from ..constants import parse_row_id
+from ..db.routing import get_queue_database
+from ..monitoring.history import format_timestamp
+from ..operations.changes import select_changes
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
+
+HISTORY_PAGE_SIZE, MAX_HISTORY_PAGES = 100, 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +91,82 @@ class StatusPageAdmin(ReadOnlyAdmin):
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
         """Add an entry to the history, unless nothing has changed."""
         return super().log_change(request, obj, message) if message else None
+
+    def save_submitted_form(self, request: HttpRequest, obj: Any) -> HttpResponse | None:
+        """Save the edits in the form that a button has sent. Return the page with its errors if they are invalid."""
+        if not any(name.startswith("initial-") for name in request.POST):
+            return None
+        if not self.has_change_permission(request, obj):
+            raise PermissionDenied
+        form = self.get_form(request, obj, change=True)(request.POST, instance=obj)
+        if not form.has_changed():
+            return None
+        if not form.is_valid():
+            object_id = str(getattr(obj, "shown_key", obj.pk))
+            url = display.admin_url(f"{self.opts.model_name}_change", object_id)
+            return self.changeform_view(request, quote(object_id), form_url=url.partition("?")[0])
+        self.save_model(request, obj, form, change=True)
+        self.log_change(request, obj, self.construct_change_message(request, form, None))
+        return None
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the URL of the whole list's history."""
+        name = f"django_pgqueue_{self.opts.model_name}_changes"
+        return [
+            path("history/", self.admin_site.admin_view(self.history_view), name=name),
+            *super().get_urls(),
+        ]
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show the list, with a link to its history."""
+        url = display.admin_url(f"{self.opts.model_name}_changes")
+        return super().changelist_view(request, {"history_url": url, **(extra_context or {})})
+
+    def history_view(
+        self, request: HttpRequest, object_id: str = "", extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show who has changed one row or any row, even a deleted one, in the admin or through `operations`."""
+        obj = self.get_object(request, unquote(object_id)) if object_id else None
+        if not self.has_view_or_change_permission(request, obj):
+            raise PermissionDenied
+        using, visible = get_queue_database(), self.get_queryset(request).order_by().values("pk")
+        hidden = self.model.objects.using(using).values_list("pk", flat=True).difference(visible)
+        match = self.match_history(unquote(object_id)) if object_id else Q()
+        match &= ~Q(object_id__in=[*map(str, hidden)])
+        page = min(parse_row_id(request.GET.get("p", "")) or 1, MAX_HISTORY_PAGES)
+        end = page * HISTORY_PAGE_SIZE
+        content_type = ContentType.objects.get_for_model(self.model, for_concrete_model=False)
+        entries = LogEntry.objects.filter(match, content_type=content_type)
+        changes: list[tuple[Any, ...]] = [
+            (each.action_time, each.user.get_username(), each.object_id, each.object_repr,
+             each.get_change_message() or each.get_action_flag_display())
+            for each in entries.select_related("user").order_by("-pk")[: end + 1]
+        ] + [
+            (each.created_at, each.actor, each.object_id, each.object_id, each.note.partition("\n")[0])
+            for each in select_changes(self.model, using=using).filter(match)[: end + 1]
+        ]  # fmt: skip
+        listed = sorted(changes, reverse=True)[end - HISTORY_PAGE_SIZE : end]
+        names = self.get_history_names({pk: name for _at, _actor, pk, name, _text in reversed(listed)})
+        context = {
+            **self.admin_site.each_context(request),
+            "title": _("Change history: %s") % capfirst(self.opts.verbose_name_plural),
+            "opts": self.opts,
+            "media": self.media,
+            "rows": [(format_timestamp(at), actor, names[pk], text) for at, actor, pk, _name, text in listed],
+            "next_page": len(changes) > end and page + 1,
+            **(extra_context or {}),
+        }
+        return TemplateResponse(request, "admin/django_pgqueue/history.html", context)
+
+    def match_history(self, object_id: str) -> Q:
+        """Return the condition that selects a row's entries in the history."""
+        return Q(object_id=object_id)
+
+    def get_history_names(self, names: dict[str, str]) -> dict[str, str]:
+        """Return the names to show in the history, by object ID, given the recorded ones."""
+        return names
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any

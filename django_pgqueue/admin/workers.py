@@ -21,7 +21,7 @@ from ..db.routing import get_queue_database
 from ..formatting import format_duration, format_number
 from ..models import Worker
 from ..monitoring.workers import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
-from ..operations.workers import describe_worker_shutdown_request, drain_worker
+from ..operations.workers import describe_drain, describe_worker_shutdown_request, request_drain
 from . import confirmation, display
 from .status_page import StatusPage, StatusPageAdmin, render_details
 
@@ -260,12 +260,12 @@ class WorkerAdmin(StatusPageAdmin):
         for worker_id in ids:
             try:
                 visible = self.get_queryset(request).get(pk=worker_id)
-                worker = drain_worker(visible.pk, by=request.user.get_username(), using=get_queue_database())
+                worker = request_drain(visible.pk, by=request.user.get_username(), using=get_queue_database())
             except Worker.DoesNotExist, ValueError:
                 ids_by_message[_("no longer registered.")].append(worker_id)
             else:
                 if visible.drain_requested_at is None:
-                    self.log_change(request, visible, _("Drain"))
+                    self.log_change(request, visible, describe_drain(worker))
                 ids_by_message[describe_worker_shutdown_request(worker)].append(worker.id)
         for message, worker_ids in ids_by_message.items():
             # Django capitalizes the first letter of each message, so a message must not start with an ID.

@@ -287,6 +287,7 @@ class Problem:
 NO_WORKER = "no_worker"
 TOO_MANY_QUEUES = "too_many_queues"
 STALLED_LIMIT = "stalled_limit"
+PAUSED_LIMIT = "paused_limit"
 UNUSED_RATE = "unused_rate"
 LONG_RUNNING = "long_running"
 UNKNOWN_TASK = "unknown_task"
@@ -305,6 +306,7 @@ PROBLEM_TITLES = {
     NO_WORKER: gettext_lazy("No workers"),
     TOO_MANY_QUEUES: gettext_lazy("Too many queues"),
     STALLED_LIMIT: gettext_lazy("Limit is stalled"),
+    PAUSED_LIMIT: gettext_lazy("Limit is paused"),
     UNUSED_RATE: gettext_lazy("No free slot for a rate limit"),
     LONG_RUNNING: gettext_lazy("Long-running job"),
     UNKNOWN_TASK: gettext_lazy("No matching task"),
@@ -495,13 +497,13 @@ def find_hung_job_problems(
     for limit, key in zip(stalled_limits, keys, strict=True):
         yield Problem(
             severity=Severity.WARNING,
-            kind=STALLED_LIMIT,
+            kind=PAUSED_LIMIT if limit.paused_for else STALLED_LIMIT,
             subject=key,
             text=describe_stalled_limit(limit, key),
-            hint=_suggest_fix_for_stalled_limit(limit, using),
-            job_id=limit.longest_running.job_id,
+            hint=_suggest_fix_for_stalled_limit(limit, key, using),
+            job_id=limit.longest_running.job_id if limit.longest_running else None,
         )
-    reported_ids = {limit.longest_running.job_id for limit in stalled_limits}
+    reported_ids = {limit.longest_running.job_id for limit in stalled_limits if limit.longest_running}
     for job in hung_jobs:
         if job.job_id not in reported_ids:
             text = _("Job %(job)s (%(task)s) has been running for %(time)s")
@@ -515,7 +517,10 @@ def find_hung_job_problems(
             )
 
 
-def _suggest_fix_for_stalled_limit(limit: StalledConcurrencyLimit, using: str) -> str:
+def _suggest_fix_for_stalled_limit(limit: StalledConcurrencyLimit, shown_key: str, using: str) -> str:
+    if limit.longest_running is None:
+        command = format_command(f"pgqueue queues resume-limit {quote(shown_key)}", using)
+        return _("if the pause is no longer needed, end it: %(command)s") % {"command": command}
     if not limit.is_held:
         return _suggest_fix_for_hung_job(limit.longest_running, using)
     command = format_command(f"pgqueue jobs explain {limit.longest_running.job_id}", using)
@@ -525,7 +530,10 @@ def _suggest_fix_for_stalled_limit(limit: StalledConcurrencyLimit, using: str) -
 
 
 def describe_stalled_limit(limit: StalledConcurrencyLimit, shown_key: str) -> str:
-    """Return a translated sentence that names the job that has occupied the limit for the longest time."""
+    """Return a translated sentence with the rest of the limit's pause, or the job that has occupied it longest."""
+    if limit.longest_running is None:
+        text = _("Jobs are waiting for the limit %(key)s, which is paused and resumes in %(time)s")
+        return text % {"key": shown_key, "time": format_duration(limit.paused_for or ZERO_DURATION)}
     return ngettext(
         "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s job",
         "Job %(job)s has occupied the limit %(key)s for %(time)s, blocking %(count)s jobs",

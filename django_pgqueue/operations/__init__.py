@@ -16,7 +16,7 @@ from ..monitoring.overview import overview
 from ..monitoring.queues import queue_status
 from .base import OperationResult
 from .jobs import cancel, delete, move, reschedule, retry, revoke_lease, run_now
-from .limits import clear_limit, set_limit
+from .limits import clear_limit, resume_limit, set_limit
 from .queues import pause_queue, resume_queue, set_queue_concurrency
 from .schedules import (
     disable_schedule,
@@ -44,6 +44,7 @@ __all__ = [
     "queue_has_worker",
     "queue_status",
     "reschedule",
+    "resume_limit",
     "resume_queue",
     "retry",
     "revoke_lease",

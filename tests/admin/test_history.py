@@ -60,4 +60,4 @@ def test_move_and_drain_history(superuser_client: Client, make_job: Any) -> None
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     for _ in range(2):
         superuser_client.post("/admin/django_pgqueue/worker/w/drain/", {"post": "yes"})
-    assert get_history() == ["Set “Priority” to 0.", "Drain"]
+    assert get_history() == ["Set “Priority” to 0.", "Drain (all queues)"]

@@ -227,7 +227,7 @@ def test_rate_is_shown_as_typed_and_saved_only_if_edited(superuser_client: Clien
     save_overrides(superuser_client, rate_override="100/m")
     assert get_form_data(superuser_client.get(PAGE))["rate_override"] == "100/m"
     LimitState.objects.update(rate_override=1.6667)
-    assert save_overrides(superuser_client, burst_override="2") == "1.67/s, burst 2"
+    assert save_overrides(superuser_client, burst_override="2") == "150003/25h, burst 2"
     assert LimitState.objects.get().rate_override == 1.6667
 
 

@@ -54,7 +54,7 @@ def test_schedule_is_added_run_and_deleted_once(superuser_client: Client) -> Non
     (message,) = submit_twice(superuser_client, url, data)
     assert "was added successfully" in message
     schedule = Schedule.objects.get()
-    data = get_form_data(superuser_client.get(get_schedule_url(schedule)))
+    data = build_form_data(superuser_client, get_schedule_url(schedule))
     submit_twice(superuser_client, get_schedule_url(schedule, "run"), data)
     assert Job.objects.count() == 1
     url = get_schedule_url(schedule, "delete")
@@ -64,7 +64,7 @@ def test_schedule_is_added_run_and_deleted_once(superuser_client: Client) -> Non
 
 def test_repeated_message_keeps_its_link_and_escapes_names(superuser_client: Client) -> None:
     schedule = create_schedule("<b>")
-    data = get_form_data(superuser_client.get(get_schedule_url(schedule)))
+    data = build_form_data(superuser_client, get_schedule_url(schedule))
     (message,) = submit_twice(superuser_client, get_schedule_url(schedule, "run"), data)
     assert "<a href=" in message and "&lt;b&gt;" in message and hasattr(message, "__html__")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from datetime import timedelta
 from io import StringIO
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 from django.core.management import call_command
 from django.db.models.functions import Now
 
-from django_pgqueue.models import Failure, Worker
+from django_pgqueue.models import Failure, LimitState, Worker
 from tests.project.docs.blocks import ROOT
 from tests.support.jobs import new_job
 
@@ -21,6 +22,7 @@ STATUS_KEYS = {
     "at": "",
     "problems": "severity kind subject text hint job_id",
     "failures": "task kind exception_class count is_partial at job_id message",
+    "paused_limits": "key paused_for paused_by_job_id",
     "queues": (
         "name health reason served_by is_paused paused_at paused_by resume_at concurrency ready running scheduled "
         "blocked failed overdue expired has_count_timed_out oldest_due_age is_age_partial done_per_minute failure_rate"
@@ -60,6 +62,7 @@ def test_commands_print_exactly_the_expected_keys() -> None:
     job_id = new_job(state="failed", generation=1, worker_ids=["w"], finished_at=Now())
     Failure.objects.create(job_id=job_id, generation=1, kind="error", task="shop.tasks.send")
     new_job()  # No worker serves its queue, which is a problem.
+    LimitState.objects.create(key="k", paused_until=Now() + timedelta(hours=1), paused_by_job_id=job_id)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=["emails"])
 
     status_paths = get_printed_paths("status", "--timeout", "60")
