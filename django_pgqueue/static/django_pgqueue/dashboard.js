@@ -121,13 +121,15 @@ document.addEventListener("DOMContentLoaded", () => {
     };
 
     // Return the elements that are on the screen, each with its distance from the top.
-    const locate = (elements) => elements
+    // A chart's table counts as one element, because its rows move down inside it every minute.
+    const locate = (elements) => [...new Set(elements.map((element) => element?.closest(".pgqueue-chart details") ?? element))]
         .filter((element) => element !== dashboard && dashboard.contains(element))
         .map((element) => [element, element.getBoundingClientRect()])
         .filter(([, box]) => box.height > 0 && box.bottom > 0 && box.top < innerHeight)
         .map(([element, box]) => [element, box.top]);
 
-    // Scroll so that the selected or focused element stays in its place, or else most of the rows on the screen.
+    // Scroll so that the selected or focused element stays in its place, or else a heading in the upper half of the
+    // screen, or else most of the rows on the screen.
     // At the top of the page, a new alert may push the rows down, so that the alert is seen.
     const keepPosition = (update) => {
         const scroller = findScroller();
@@ -141,7 +143,8 @@ document.addEventListener("DOMContentLoaded", () => {
         const getShift = ([element, oldTop]) => element.getBoundingClientRect().top - oldTop;
         const isLeft = ([element]) => element.isConnected;
         const sortedRows = rows.filter(isLeft).sort((a, b) => getShift(a) - getShift(b));
-        const anchor = inUse.find(isLeft) ?? sortedRows[Math.floor(sortedRows.length / 2)];
+        const headings = rows.filter(([element, oldTop]) => element.matches("h2") && oldTop < innerHeight / 2);
+        const anchor = [...inUse, ...headings].find(isLeft) ?? sortedRows[Math.floor(sortedRows.length / 2)];
         if (!anchor) {
             return;
         }
