@@ -30,7 +30,7 @@ def test_explanation_of_waiting_job_gives_reason() -> None:
     assert get_history_summary(job_id) == ["Ready: waiting for a worker that serves queue emails."]
     operations.pause_queue("emails", by="anna", until=timedelta(hours=1))
     operations.pause_queue("*", by="ben")
-    assert get_history_summary(job_id)[1:] == [
+    assert get_history_summary(job_id) == [
         "Queue emails was paused by anna at T.",
         "Processing resumes at T.",
         "All queues were paused by ben at T.",
@@ -38,6 +38,7 @@ def test_explanation_of_waiting_job_gives_reason() -> None:
     operations.reschedule(job_id, timedelta(hours=3))
     assert get_history_summary(job_id)[0] == "Scheduled for T, in N s."
     due = new_job(state="scheduled")
+    operations.resume_queue("*")
     assert get_history_summary(due)[0] == "Was due at T; waiting for a worker to mark it as ready."
 
 
