@@ -23,7 +23,6 @@ from ..db.routing import format_command, get_queue_database
 from ..formatting import attach_units, format_duration, format_number
 from ..models import Dashboard
 from ..monitoring import health
-from ..monitoring.ages import format_age
 from ..monitoring.counts import CappedCount
 from ..monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
@@ -192,22 +191,20 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
 
 def _build_longest_wait_card(data: Overview) -> SummaryCard:
     waits = [(queue.status.oldest_due_age, queue) for queue in data.queues if queue.status.oldest_due_age]
-    has_timed_out = any(queue.status.has_count_timed_out for queue in data.queues)
-    is_nothing_due = not (waits or has_timed_out)
-    if is_nothing_due:
-        waits = [(queue.oldest_blocked.age, queue) for queue in data.queues if queue.oldest_blocked]
     if not waits:
-        note = _("counting timed out") if has_timed_out else _("no job is due")
+        note = _("no job is due")
+        if any(queue.status.has_count_timed_out for queue in data.queues):
+            note = _("counting timed out")
+        elif blocked := data.oldest_blocked:
+            note = _("no job is due; oldest blocked: %(time)s") % {"time": blocked.age_label}
         return SummaryCard(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=note, url="")
-    age, queue = max(waits, key=lambda pair: pair[0])
+    _age, queue = max(waits, key=lambda pair: pair[0])
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")
     return SummaryCard(
         label=_("Oldest wait"),
-        value=format_age(
-            age, is_partial=data.is_age_partial if is_nothing_due else queue.status.is_age_partial
-        ),
-        note=(_("blocked in queue %(queue)s") if is_nothing_due else note) % {"queue": queue.name},
-        url=build_oldest_waiting_url(queue.name, blocked=is_nothing_due),
+        value=queue.status.oldest_due_age_label,
+        note=note % {"queue": queue.name},
+        url=build_oldest_waiting_url(queue.name),
         severity="warning" if queue.health in health.UNHEALTHY_STATUSES else "",
     )
 

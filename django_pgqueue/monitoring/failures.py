@@ -48,8 +48,9 @@ class FailureGroup:
     """A group of job failures that have the same task and cause (exception class and kind of failure).
 
     `at`, `job_id` and `message` describe the newest failure. `is_open` means that the problem is unresolved:
-    at least one job from the 20 newest failures still has not succeeded. `is_partial` means that older failures
-    of the period were not read, so `count` and `jobs` are lower bounds.
+    a job from the 20 newest failures still has not succeeded, or the time since the newest failure is shorter than
+    the time that the failures span. `is_partial` means that older failures of the period were not read, so `count`
+    and `jobs` are lower bounds.
     """
 
     task: str
@@ -142,7 +143,8 @@ def find_failure_scan_limit(
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at AS at, f.job_id,
            left(f.message, 200) AS message,
-           EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
+           statement_timestamp() - f.created_at < f.created_at - recent.since
+           OR EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
                WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
                    SELECT bool_or(later.id > j.id AND later.task = j.task AND later.state <> 'done')
                    FROM django_pgqueue_job AS later
@@ -151,7 +153,7 @@ FAILURE_GROUPS = f"""
            recent.all_rows = %(most)s AS is_partial, recent.all_rows
     FROM (
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
-               (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs,
+               (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs, min(created_at) AS since,
                sum(count(*)) OVER () AS all_rows
         FROM ({_NEWEST_FAILURES}) AS newest WHERE {_IS_SELECTED}
         GROUP BY task, exception_class, kind

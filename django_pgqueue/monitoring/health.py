@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -339,8 +340,7 @@ def find_queue_problems(
 ) -> Iterator[Problem]:
     """Yield a problem for each queue whose jobs are delayed or have no worker, longest delay first.
 
-    Then yield a warning for each rate limit whose jobs find no free slot, and for each queue in which a worker's
-    result was rejected in the last hour.
+    Then yield a warning for each rate limit whose jobs find no free slot.
 
     A queue briefly has no worker while its only worker restarts. A missing worker is therefore critical only
     after a job has waited longer than `thresholds.behind_after`.
@@ -372,18 +372,30 @@ def find_queue_problems(
                 hint=_suggest_fix_for_queue(queue, postponed, using),
             )
     yield from _find_unused_rate_problems(queues, thresholds, using)
+
+
+def find_rejection_problems(
+    queues: Sequence[QueueOverview], rejections: Counter[str | None], *, is_partial: bool
+) -> Iterator[Problem]:
+    """Yield a warning for each queue in which an attempt lost its lease in the last hour.
+
+    `rejections` counts the rejected writes by queue. Those of deleted jobs are under None, and count for every queue.
+    """
     for queue in queues:
-        if rejected := queue.hour.rejected:
+        if attempts := queue.hour.rejected:
             text = ngettext(
-                "Queue %(queue)s: %(count)s attempt was rejected in the last hour after losing its lease",
-                "Queue %(queue)s: %(count)s attempts were rejected in the last hour after losing their lease",
-                rejected,
+                "Queue %(queue)s: %(count)s attempt lost its lease in the last hour, causing %(rejections)s",
+                "Queue %(queue)s: %(count)s attempts lost their lease in the last hour, causing %(rejections)s",
+                attempts,
             )
+            count = rejections[queue.name] + rejections[None]
+            label = ngettext("%(count)s rejection", "%(count)s rejections", count)
+            label %= {"count": CappedCount(count, is_partial)}
             yield Problem(
                 severity=Severity.WARNING,
                 kind=REJECTIONS,
                 subject=queue.name,
-                text=text % {"queue": queue.name, "count": format_number(rejected)},
+                text=text % {"queue": queue.name, "count": format_number(attempts), "rejections": label},
                 hint=_(
                     "check the job's admin page for the cause: a short lease, a stalled worker or a revoked lease"
                 ),
@@ -576,7 +588,7 @@ def find_frequent_failure_problems(
 ) -> Iterator[Problem]:
     """Yield a warning for each task that has often failed with the same cause.
 
-    Failures are ignored if the affected jobs have since succeeded.
+    Failures are ignored once they have stopped and the affected jobs have succeeded.
     """
     for group in groups:
         if group.count >= thresholds.failures and group.is_open:

@@ -186,14 +186,13 @@ def test_failed_figure_is_highlighted_only_for_recent_failures(
     ]
 
 
-def test_oldest_wait_shows_a_blocked_job_unless_a_job_is_due(superuser_client):
+def test_oldest_wait_is_that_of_a_due_job_in_the_card_as_in_the_table(superuser_client):
     since = timezone.now() - timedelta(hours=6)
     Job.objects.create(
         task="t", queue="api", state="blocked", limit_key="k", enqueued_at=since, run_after=since
     )
-    assert re.search(
-        r"Oldest wait 6\sh\s0\smin blocked in queue api", get_page_text(superuser_client.get(DASHBOARD_URL))
-    )
-    Job.objects.create(task="t", queue="other")
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
-    assert "in queue other" in text and "blocked in queue" not in text
+    assert re.search(r"Oldest wait - no job is due; oldest blocked: 6\sh\s0\smin", text)
+    Job.objects.create(task="t", queue="other", enqueued_at=since, run_after=since + timedelta(hours=4))
+    text = get_page_text(superuser_client.get(DASHBOARD_URL))
+    assert re.search(r"Oldest wait 2\sh\s0\smin in queue other", text)

@@ -53,6 +53,25 @@ def test_rejection_alert_leads_to_its_queue(superuser_client: Client, make_job: 
     assert set(get_listed(superuser_client, alert.url)) == expected
 
 
+def test_rejection_alert_counts_the_rows_that_it_leads_to(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    job = make_job("done", queue="mail")
+    reject(job.pk, hours_ago=2)
+    reject(make_job("done", queue="other").pk)
+    Rejection.objects.filter(pk=reject(job.pk).pk).update(action="renew")
+    reject(job.pk)
+    record_attempts(SLOW, [1], seconds=1, queue="mail", rejected=1)
+    for _ in range(2):  # The queue of a deleted job is unknown, so its rejections are listed for every queue.
+        (alert,) = superuser_client.get(APP).context["dashboard"]["problems"]
+        assert (
+            alert.problem.text
+            == "Queue mail: 1 attempt lost its lease in the last hour, causing 2 rejections"
+        )
+        assert len(get_listed(superuser_client, alert.url)) == 2
+        Job.objects.filter(pk=job.pk).delete()
+
+
 def test_history_lists_find_a_job_id_with_a_hash(superuser_client: Client, make_job: MakeJob) -> None:
     job, other = make_job("failed"), make_job("failed")
     reject(other.pk)
@@ -68,7 +87,7 @@ def test_each_cause_of_a_task_leads_to_its_own_failures(superuser_client: Client
         for _ in range(count):
             create_failure(job, exception, kind=kind)
     for _ in range(14):  # This cause has no alert, because its job has since succeeded.
-        create_failure(make_job("done"), "Resolved")
+        create_failure(make_job("done"), "Resolved", created_at=timezone.now() - timedelta(minutes=5))
     for _ in range(10):
         create_failure(job, "KeyError", task="")
     data = superuser_client.get(APP).context["dashboard"]

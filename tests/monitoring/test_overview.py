@@ -227,7 +227,7 @@ def test_count_of_rejected_completions_excludes_rejected_lease_renewals() -> Non
         )
     found = operations.overview()
     assert found.rejected_completions == 1
-    assert found.problems[0].text.startswith("Queue q: 2 attempts were rejected")
+    assert found.problems[0].text.startswith("Queue q: 2 attempts lost their lease")
 
 
 @pytest.mark.parametrize("queues, label", [(["*"], "all queues except media"), (["mail", "media"], "mail")])

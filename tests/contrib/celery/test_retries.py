@@ -30,6 +30,8 @@ def wait_until_idle(site: Site) -> None:
 
 
 def get_tasks_with_alert(site: Site) -> set[str]:
+    """Return the tasks whose jobs keep the alert on. Failures that span some time would prolong it by themselves."""
+    site.sql("UPDATE django_pgqueue_failure SET created_at = now()")
     text = site.run("repr([each for each in operations.overview().problems if each.kind == 'failures'])")
     return {task for task in TASKS if task in text}
 
