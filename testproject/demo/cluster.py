@@ -57,8 +57,8 @@ class WorkerCluster:
             self._start(_start_fenced_worker, name)
 
     def start_command(self, name: str, arguments: str, **variables: str) -> None:
-        """Start a management command with extra environment variables. It logs to the file called `name`."""
-        command = [sys.executable, str(MANAGE), *arguments.split()]
+        """Start a management command with the demo's settings and extra variables. `name` is its log file."""
+        command = [sys.executable, str(MANAGE), *arguments.split(), "--settings=testproject.demo.settings"]
         env = {**os.environ, **variables}
         self._start(lambda name, folder: Process(name, command, log=folder / f"{name}.log", env=env), name)
 

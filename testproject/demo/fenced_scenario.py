@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from django.db import transaction
 
+from django_pgqueue import operations
 from django_pgqueue.models import Job
 
 from .cluster import FENCED, WorkerCluster
@@ -11,6 +12,11 @@ from .limits import DemoFailed
 from .orders import OrderBatch
 from .screen import DemoConsole
 from .verification import verify_fenced_scenario
+
+
+def is_receipts_queue_paused() -> bool:
+    """Return whether an operator has paused the queue in which the scenario runs, or all queues."""
+    return operations.queue_status(["receipts"])[0].is_paused
 
 
 class FencedScenario:

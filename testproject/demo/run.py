@@ -14,7 +14,7 @@ from testproject.shop.models import Order
 
 from . import unfenced, unfenced_scenario
 from .cluster import WorkerCluster
-from .fenced_scenario import FencedScenario
+from .fenced_scenario import FencedScenario, is_receipts_queue_paused
 from .limits import DemoFailed, exclusive_demo_lock, time_limit
 from .orders import OrderBatch, enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
@@ -36,6 +36,11 @@ def run(file: IO[str], *, orders: int) -> None:
         cluster.start_unfenced()  # Workers take seconds to start, so overlap that with the migration.
         screen.print_step("migrating the database")
         call_command("migrate", verbosity=0, interactive=False)
+        if is_receipts_queue_paused():
+            raise DemoFailed(
+                "the queue receipts is paused. Run `manage.py pgqueue queues resume receipts`,"
+                " or resume '*' if all queues are paused."
+            )
         _run_both_scenarios(place_orders(orders), cluster, screen)
 
 

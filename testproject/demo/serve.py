@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from .cluster import WorkerCluster
-from .fenced_scenario import FencedScenario
+from .fenced_scenario import FencedScenario, is_receipts_queue_paused
 from .limits import DemoFailed, defer_signals, exclusive_demo_lock, time_limit
 from .orders import enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
@@ -37,9 +37,14 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
         with DemoConsole(file) as screen:
             screen.print_step("migrating the database")
             call_command("migrate", verbosity=0, interactive=False)
-            screen.print_step("stalling a worker, so that the dashboard has a rejected completion to show")
-            cluster.start_fenced()
-            FencedScenario(enqueue_receipts(place_orders(orders), folder), cluster, screen).run()
+            if is_receipts_queue_paused():
+                screen.print_step("the queue receipts is still paused, so no worker is stalled this time")
+            else:
+                screen.print_step(
+                    "stalling a worker, so that the dashboard has a rejected completion to show"
+                )
+                cluster.start_fenced()
+                FencedScenario(enqueue_receipts(place_orders(orders), folder), cluster, screen).run()
         simulate_statistics_before_slowdown()
         # A debug page would show the environment to any client. Without DEBUG, only --insecure serves static files.
         cluster.start_command("server", f"runserver --noreload --insecure {HOST}:{port}", DEBUG="false")

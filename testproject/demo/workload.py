@@ -1,4 +1,4 @@
-"""The simulated shop traffic of `demo --serve`: quick, slow, unreliable, limited and dependent jobs."""
+"""The simulated shop traffic of `demo --serve`: quick, slow, unreliable, limited and ordered jobs, and workflows."""
 
 import asyncio
 import logging
@@ -11,7 +11,7 @@ from datetime import timedelta
 
 from django.utils import timezone
 
-from django_pgqueue import Backoff, JobContext, group, task
+from django_pgqueue import Backoff, JobContext, Rate, Snooze, chain, group, task
 from django_pgqueue.models import JobStats, Schedule
 from django_pgqueue.monitoring.stats import Histogram
 from testproject.shop.tasks import summarize_orders
@@ -59,6 +59,47 @@ def import_catalog(context: JobContext, supplier: str, pages: int) -> None:
         context.progress(page / pages, f"page {page} of {pages}")
 
 
+@task(
+    limit="endpoint-{endpoint}", ordered=True, backoff=Backoff(base=timedelta(minutes=1)), takes_context=True
+)
+def deliver_webhook(context: JobContext, endpoint: str, event: str) -> None:
+    """Tell a partner about an order. Each refund fails once, and holds back the partner's later events."""
+    time.sleep(random.uniform(0.1, 0.3))
+    if event == "refunded" and context.attempt == 1:
+        raise ConnectionError(f"The endpoint {endpoint} answered with status 503")
+
+
+@task(limit="marketplace-{marketplace}", rate=Rate(1))
+def push_price(marketplace: str, sku: str) -> None:
+    """Send a price to a marketplace, which asks for a break during the first 40 seconds of every third minute."""
+    time.sleep(random.uniform(0.1, 0.3))
+    if (retry_after := 40 - time.time() % 180) > 0:
+        raise Snooze(timedelta(seconds=math.ceil(retry_after)), pause_limit=True)
+
+
+@task()
+def reserve_stock(order: int) -> None:
+    time.sleep(random.uniform(0.5, 1))
+
+
+@task(no_retry_on=(PermissionError,))
+def charge_card(order: int, card: str) -> None:
+    time.sleep(random.uniform(1, 2))
+    if card == "expired":
+        raise PermissionError(f"The card for order {order} was declined")
+
+
+@task()
+def ship_order(order: int) -> None:
+    time.sleep(random.uniform(1, 2))
+
+
+@task()
+def release_stock(order: int) -> None:
+    """Undo `reserve_stock()` for an order whose checkout has failed."""
+    time.sleep(random.uniform(0.5, 1))
+
+
 @task(queue_name="reports")
 def count_sales(region: str) -> int:
     time.sleep(random.uniform(2, 6))
@@ -78,6 +119,13 @@ def enqueue_traffic(second: int) -> None:
     sync_stock.enqueue(sku=f"SKU-{random.randrange(1000):03}")
     if second % RESIZE_INTERVAL_SECONDS == 0:
         resize_image.enqueue(random.randrange(500))
+    if second % 5 == 0:
+        deliver_webhook.enqueue(endpoint="partner", event="refunded" if second % 600 == 0 else "paid")
+        push_price.enqueue(marketplace="bazaar", sku=f"SKU-{random.randrange(1000):03}")
+    if second % 20 == 0:
+        card = "expired" if second % 600 == 0 else "valid"
+        checkout = chain(reserve_stock.s(order), charge_card.s(order, card=card), ship_order.s(order))
+        checkout.enqueue(on_failure=release_stock.s(order))
     if second % 30 == 0:
         group(count_sales.s(region=region) for region in REGIONS).then(publish_report.s()).enqueue()
         delayed = send_confirmation.using(run_after=timezone.now() + timedelta(minutes=2))
