@@ -196,7 +196,7 @@ def _build_longest_wait_card(data: Overview) -> SummaryCard:
         if any(queue.status.has_count_timed_out for queue in data.queues):
             note = _("counting timed out")
         elif blocked := data.oldest_blocked:
-            note = _("no job is due; oldest blocked: %(time)s") % {"time": blocked.age_label}
+            note = _("oldest blocked: %(time)s") % {"time": blocked.age_label}
         return SummaryCard(label=_("Oldest wait"), value=display.EMPTY_VALUE, note=note, url="")
     _age, queue = max(waits, key=lambda pair: pair[0])
     note = _("in paused queue %(queue)s") if queue.status.is_paused else _("in queue %(queue)s")

@@ -192,7 +192,7 @@ def test_oldest_wait_is_that_of_a_due_job_in_the_card_as_in_the_table(superuser_
         task="t", queue="api", state="blocked", limit_key="k", enqueued_at=since, run_after=since
     )
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
-    assert re.search(r"Oldest wait - no job is due; oldest blocked: 6\sh\s0\smin", text)
+    assert re.search(r"Oldest wait - oldest blocked: 6\sh\s0\smin", text)
     Job.objects.create(task="t", queue="other", enqueued_at=since, run_after=since + timedelta(hours=4))
     text = get_page_text(superuser_client.get(DASHBOARD_URL))
     assert re.search(r"Oldest wait 2\sh\s0\smin in queue other", text)
