@@ -333,7 +333,7 @@ def test_explain_shows_the_key_that_overrides_a_limit(limited: Any, key: str) ->
     operations.set_limit(key, concurrency=0)
     second = limited.enqueue(7)
     run_worker()
-    assert f"concurrency limit {key} is reached" in run_command("explain", second.id)
+    assert f"the limit {key} is set to 0" in run_command("explain", second.id)
     for result in (first, second):
         assert f"Limit key: {key}" in run_command("explain", result.id).splitlines()
     assert "Limit key" not in run_command("explain", str(new_job()))

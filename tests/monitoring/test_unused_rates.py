@@ -105,4 +105,4 @@ def test_other_causes_are_not_blamed_on_slots(cause: str) -> None:
         operations.set_queue_concurrency("q", 1)
         add_job(state="running", lease_until=Now() + HOUR, last_attempted_at=Now())
     assert "unused_rate" not in problem_kinds()
-    assert get_history_summary(blocked)[0].endswith("but queue q cannot start it")
+    assert get_history_summary(blocked)[-1].endswith("but queue q cannot start it")
