@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 import random
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,7 @@ from datetime import timedelta
 
 from django.utils import timezone
 
-from django_pgqueue import Backoff, JobContext, Rate, Snooze, chain, group, task
+from django_pgqueue import Backoff, JobContext, Rate, Snooze, chain, group, send_answer, task
 from django_pgqueue.models import JobStats, Schedule
 from django_pgqueue.monitoring.stats import Histogram
 from testproject.shop.tasks import summarize_orders
@@ -100,6 +101,20 @@ def release_stock(order: int) -> None:
     time.sleep(random.uniform(0.5, 1))
 
 
+@task(takes_context=True)
+def refund_order(context: JobContext, request: str) -> str:
+    """Wait for a manager's decision about a refund, without holding a slot."""
+    return str(
+        context.receive_answer(f"refund-{request}", timeout=timedelta(minutes=10), default="escalated")
+    )
+
+
+@task()
+def approve_refund(request: str) -> None:
+    """Stand in for the view in which a manager approves a refund."""
+    send_answer(f"refund-{request}", "approved")
+
+
 @task(queue_name="reports")
 def count_sales(region: str) -> int:
     time.sleep(random.uniform(2, 6))
@@ -133,6 +148,9 @@ def enqueue_traffic(second: int) -> None:
     if second % 60 == 0:
         for pages in (12, 15, 20):
             import_catalog.enqueue(supplier="acme", pages=pages)
+        request = secrets.token_hex(4)  # Order numbers repeat after a restart, and an answer's key must not.
+        refund_order.enqueue(request)
+        approve_refund.using(run_after=timedelta(seconds=90)).enqueue(request)
     if second % 300 == 0:
         send_confirmation.enqueue(email="grace@example.invalid", order=order)
 

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from http.client import HTTPConnection
 from http.cookiejar import CookieJar
 from types import SimpleNamespace
@@ -96,7 +97,7 @@ def test_server_offers_the_tasks_of_the_workload_but_not_of_the_lab(env):
     assert not [path for path in offered if ".lab." in path]
 
 
-def test_workload_shows_compensation_an_ordered_key_and_a_pause(transactional_db, monkeypatch):
+def test_workload_shows_compensation_an_ordered_key_a_pause_and_an_answer(transactional_db, monkeypatch):
     monkeypatch.setattr(workload, "time", SimpleNamespace(sleep=lambda seconds: None, time=lambda: 0))
     for second in (0, 5):
         workload.enqueue_traffic(second)
@@ -109,6 +110,10 @@ def test_workload_shows_compensation_an_ordered_key_and_a_pause(transactional_db
     assert (get_states(workload.charge_card), get_states(workload.release_stock)) == (["failed"], ["done"])
     assert get_states(workload.deliver_webhook) == ["scheduled", "blocked"]
     assert LimitState.objects.get(paused_until__isnull=False).key.endswith("marketplace-bazaar")
+    assert get_states(workload.refund_order) == ["scheduled"]
+    run_jobs(at=timedelta(minutes=2))
+    run_jobs()
+    assert Job.objects.get(task=workload.refund_order.module_path).result == "approved"
 
 
 def test_unrelated_user_named_demo_is_unchanged(django_user_model):
