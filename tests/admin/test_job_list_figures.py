@@ -46,7 +46,7 @@ def test_oldest_waiting_url_lists_only_the_measured_jobs_oldest_first(
     make_job(queue="other", **waiting_for(7))
     for client in (superuser_client, make_staff_client("view_job")):  # Only one has a column of checkboxes.
         assert get_rows(client, build_oldest_waiting_url("default")) == [oldest, middle, recent, backdated]
-        assert get_rows(client, build_oldest_waiting_url("default", blocked=True)) == blocked
+        assert get_rows(client, f"{JOBS}?queue=default&state=blocked&o=age") == blocked
 
 
 def test_cancelling_due_jobs_spares_a_job_that_has_started(

@@ -72,10 +72,11 @@ MAX_NAMED_TASKS = 3
 OLDEST_FIRST = "age"
 
 
-def build_oldest_waiting_url(queue: str, *, blocked: bool = False) -> str:
-    """Return the URL that lists a queue's due or blocked jobs, which "Oldest wait" measures, oldest first."""
-    state = State.BLOCKED if blocked else StateFilter.due
-    return display.admin_url("job_changelist", queue=queue, state=state, **{ORDER_VAR: OLDEST_FIRST})
+def build_oldest_waiting_url(queue: str) -> str:
+    """Return the URL that lists a queue's due jobs, which "Oldest wait" measures, oldest first."""
+    return display.admin_url(
+        "job_changelist", queue=queue, state=StateFilter.due, **{ORDER_VAR: OLDEST_FIRST}
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
