@@ -12,8 +12,8 @@ from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models.querysets import IS_HELD_SQL
 from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
+from ..policies.prerequisites import ADDED_PREREQUISITES, DECLARED_PREREQUISITES
 from ..policies.queues import IS_PAUSED
-from ..policies.workflows import ADDED_PREREQUISITES, DECLARED_PREREQUISITES
 from .queues import MAX_LISTED_QUEUES
 
 # The queue name under which work is counted if any worker can do it.

@@ -22,7 +22,7 @@ from ..constants import FINISHED_STATES, SETTLE_TASK, State
 from ..db.routing import get_queue_database, iter_queue_databases
 from ..db.sql import fetch_all
 from ..models import Job
-from ..policies.workflows import AWAITS_PREREQUISITES
+from ..policies.prerequisites import AWAITS_PREREQUISITES
 from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
 
 FETCH_SIZE = 10_000

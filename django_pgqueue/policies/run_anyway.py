@@ -1,7 +1,7 @@
 """Make a `run_anyway` step wait for the steps that it depends on only indirectly.
 
 A step that has run has waited for all its own prerequisites, but a *skipped* step has not: it was cancelled or deleted
-while it still waited. So before `policies.workflows` unblocks a job that follows a skipped step, it has this module
+while it still waited. So before `policies.dependents` unblocks a job that follows a skipped step, it has this module
 search behind that step. If a job there is unfinished, it becomes a further prerequisite, without a result. One such
 row is enough, because the search is repeated when that job finishes.
 """

@@ -32,7 +32,7 @@ from ..log import escape_unprintable, log_extra, logger
 from ..maintenance.unknown_tasks import JOB_ID_PLACEHOLDER, MovedJob, UnknownTaskJobs
 from ..monitoring.stats import StatsCollector
 from ..monitoring.workers import get_dead_worker_timeout
-from ..policies.workflows import update_dependents_and_report_cancellations
+from ..policies.dependents import update_dependents_and_report_cancellations
 from .attempt.failures import add_missing_task_advice
 from .attempt.loader import IMPORT_RETRY_SECONDS, ImportFailure, UnimportableTaskTracker
 from .options import WorkerSettings

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from django_pgqueue.constants import MAX_WORKER_IDS, ORDERED, RETRIED_AS_NEW_JOB
 from django_pgqueue.db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from django_pgqueue.policies.limits import KEYS_WITH_CAPACITY
+from django_pgqueue.policies.prerequisites import UNMET_PREREQUISITES
 from django_pgqueue.policies.queues import IS_PAUSED
-from django_pgqueue.policies.workflows import UNMET_PREREQUISITES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

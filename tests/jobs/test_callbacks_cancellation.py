@@ -19,7 +19,7 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.maintenance.expire import cancel_expired_jobs, finalize_exhausted_jobs
 from django_pgqueue.models import Job
-from django_pgqueue.policies.workflows import unblock_or_cancel_dependents
+from django_pgqueue.policies.dependents import unblock_or_cancel_dependents
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.memory import JOBS, collect_and_run_jobs
 from testproject import consumer

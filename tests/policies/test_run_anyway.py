@@ -11,7 +11,7 @@ from django.db import connection
 from django_pgqueue import DoNotRetry, Snooze, chain, group, operations, task
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, Prerequisite
-from django_pgqueue.policies.workflows import unblock_or_cancel_dependents
+from django_pgqueue.policies.dependents import unblock_or_cancel_dependents
 from django_pgqueue.testing import run_jobs
 from tests.integration.property.stepped_worker import SteppedWorker
 from tests.support.concurrency import DatabaseThread

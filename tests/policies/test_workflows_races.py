@@ -11,7 +11,7 @@ from django.db import connections, transaction
 from django_pgqueue import chain, group, operations
 from django_pgqueue.constants import Verdict
 from django_pgqueue.models import Failure, Job
-from django_pgqueue.policies.workflows import unblock_or_cancel_dependents
+from django_pgqueue.policies.dependents import unblock_or_cancel_dependents
 from testproject import consumer
 from tests.integration.plans.explain import explain_all
 from tests.support.concurrency import session

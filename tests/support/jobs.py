@@ -11,8 +11,8 @@ from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.maintenance.expire import finalize_exhausted_jobs, report_exhausted_jobs
 from django_pgqueue.models import Job, Rejection
+from django_pgqueue.policies.dependents import update_dependents_and_report_cancellations
 from django_pgqueue.policies.queues import QueueSelector, claim_within_limits
-from django_pgqueue.policies.workflows import update_dependents_and_report_cancellations
 
 LONG = timedelta(seconds=30)
 

@@ -17,7 +17,7 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job
 from django_pgqueue.operations import transitions
-from django_pgqueue.policies import workflows
+from django_pgqueue.policies import dependents, workflows
 from django_pgqueue.tasks.backends import get_queue_backend
 from tests.integration.property.job_state_machine import build_outcome
 from tests.integration.property.stepped_worker import SteppedWorker
@@ -51,7 +51,7 @@ STEP = nothing.s()
 def _session(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Plan as a worker does behind a pooler, where it changes no settings, or on a direct connection."""
     if "WORKFLOW_SIZE" not in os.environ:
-        monkeypatch.setattr(workflows, "CANCEL_BATCH_SIZE", 200)
+        monkeypatch.setattr(dependents, "CANCEL_BATCH_SIZE", 200)
         monkeypatch.setattr(transitions, "BATCH_SIZE", 100)
     if request.param == "direct":
         assert enable_prepared_statements("default")

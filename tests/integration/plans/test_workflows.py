@@ -15,14 +15,14 @@ from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job
 from django_pgqueue.operations.selection import SelectedJob, order_for_removal
 from django_pgqueue.operations.transitions import AWAIT_RETRIED_PREREQUISITES, RETRY
-from django_pgqueue.policies.schedules import Scheduler
-from django_pgqueue.policies.workflows import (
+from django_pgqueue.policies.dependents import (
     UNBLOCK_DEPENDENTS,
-    WAITING_DEPENDENTS,
-    Bookmarks,
     unblock_dependents,
     unblock_or_cancel_dependents,
 )
+from django_pgqueue.policies.prerequisites import Bookmarks
+from django_pgqueue.policies.schedules import Scheduler
+from django_pgqueue.policies.workflows import WAITING_DEPENDENTS
 from tests.integration.plans.explain import explain
 from tests.integration.property.stepped_worker import SteppedWorker
 
