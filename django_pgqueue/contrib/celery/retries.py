@@ -1,6 +1,6 @@
-"""Insert a message's job. A retry with unchanged arguments inherits the idempotency key and the `once()` values.
+"""Insert a message's job. A retry with unchanged arguments inherits the idempotency key, `once()` values and answers.
 
-The new job gets its own copy of both, because the earlier job can be pruned before the retry is due.
+The new job holds them itself, because the earlier job can be pruned before the retry is due.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from django.db import transaction
 
 from ...constants import CELERY_MESSAGE_ARGUMENT, EXTERNAL_ATTEMPT_HEADER, EXTERNAL_ID_HEADER
 from ...current_job import suppress_errors
-from ...jobs.amend import copy_effects
+from ...jobs.amend import pass_on_saved_work
 from ...jobs.enqueue import enqueue
 from ...jobs.enqueue_request import EnqueueRequest
-from ...jobs.idempotency import store_job_key
+from ...jobs.idempotency import inherit_job_key
 from ...jobs.running.fingerprints import take_fingerprint
 from . import internals
 from .arguments import bind_arguments
@@ -34,10 +34,10 @@ def insert_job(request: EnqueueRequest, using: str) -> None:
     if attempt is None or attempt.context.database != using or not _is_unchanged_retry(request, attempt):
         enqueue(request, notify=notify, using=using)
         return
-    request = request._replace(payload=store_job_key(request.payload, attempt.context.idempotency_key))
+    request = request._replace(payload=inherit_job_key(request.payload, attempt.context.claimed_job.lease))
     with transaction.atomic(using=using, savepoint=False):
         job = enqueue(request, notify=notify, using=using)
-        copy_effects(attempt.context.job_id, job.job_id, using=using)
+        pass_on_saved_work(attempt.context.job_id, job.job_id, using=using)
 
 
 def _is_unchanged_retry(request: EnqueueRequest, attempt: CeleryAttempt) -> bool:

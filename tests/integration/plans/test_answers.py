@@ -4,6 +4,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue import send_answer
+from django_pgqueue.jobs.amend import PASS_ON_SAVED_WORK
 from django_pgqueue.maintenance.promote import NEXT_DUE, PROMOTE
 from tests.support.buffers import count_buffers
 
@@ -29,3 +30,4 @@ def test_wake_up_reads_only_the_answered_job(is_analyzed: bool) -> None:
     assert count_buffers([NEXT_DUE, promote]) <= 20
     send_answer("key-10000")
     assert count_buffers([NEXT_DUE, promote]) <= 100
+    assert count_buffers([PASS_ON_SAVED_WORK % {"source": 0, "target": 0}]) <= 20
