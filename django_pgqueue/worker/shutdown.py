@@ -68,9 +68,10 @@ class Shutdown:
     def request(self) -> None:
         """Stop as --shutdown-timeout says: after a signal such as SIGTERM, a drain, or too many stuck threads."""
         if self._has_timeout:
-            self.request_with_timeout()
+            self._start_timeout()
         else:
-            self.request_without_timeout()
+            self._waits_for_jobs = True
+        self._stop_claiming()
 
     def request_with_timeout(self) -> None:
         """Stop and start the timeout, because the jobs may never finish.
@@ -82,6 +83,8 @@ class Shutdown:
 
     def request_without_timeout(self) -> None:
         """Stop after the running jobs have finished, as at --max-memory, which could otherwise repeat a job forever."""
+        for job in self._registry.get_jobs():
+            job.is_awaited_by_restart = True
         self._waits_for_jobs = True
         self._stop_claiming()
 

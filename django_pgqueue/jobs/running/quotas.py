@@ -101,8 +101,9 @@ def iter_sleeps(job: LocalJob | None, turn_in: float | None) -> Iterator[float]:
     """Yield the seconds to sleep after `book_turn()`, or raise an exception if the job must stop. It runs no query."""
     until = time.monotonic() + (REBOOK_SECONDS if turn_in is None else turn_in)
     while job is not None and (left := until - time.monotonic()) > 0:
-        if left > CHECK_SECONDS and job.stopping.is_set() and not job.must_not_run_again:
-            job.usage.suspend(timedelta(0))
+        must_finish = job.must_not_run_again or job.is_awaited_by_restart or job.committed is not None
+        if left > CHECK_SECONDS and job.stopping.is_set() and not must_finish:
+            job.usage.suspend(timedelta(0), "because its worker was shutting down during spend()")
         yield min(left, CHECK_SECONDS)
         _raise_if_stopped(job)
 

@@ -79,3 +79,23 @@ async def aagent(context: JobContext, how: str) -> int:
 def index(version: int) -> None:
     note("indexed", version=version)
     time.sleep(0.05)
+
+
+@task(takes_context=True)
+def spend_beyond_max_memory(context: JobContext, megabytes: int) -> int:
+    ballast = b"x" * megabytes * 1024**2
+    while not context.should_stop:
+        time.sleep(0.01)
+    context.spend(API, 20)
+    context.spend(API)  # Waits for a second.
+    return len(ballast)
+
+
+@task(takes_context=True)
+def spend_after_completion(context: JobContext) -> None:
+    with context.complete():
+        pass
+    while not context.should_stop:
+        time.sleep(0.01)
+    context.spend(API, 20)
+    context.spend(API)
