@@ -320,6 +320,9 @@ class TableChangeTracker:
         ]
         if table.rpartition(".")[2] == Job._meta.db_table:
             rows = [text for text in rows if json.loads(text)["id"] != self._job_id]
+        elif table.rpartition(".")[2] == models.Answer._meta.db_table:  # Only sending is an effect.
+            answers = [row for row in map(json.loads, rows) if row["sent_at"]]
+            rows = [json.dumps({"key": row["key"], "value": row["value"]}) for row in answers]
         return Counter(rows)
 
 
