@@ -536,6 +536,23 @@ def test_answer_is_kept_like_a_failed_job_and_while_its_job_exists(settings) -> 
     assert set(Answer.objects.values_list("key", flat=True)) == {"earlier", "open"}
 
 
+@pytest.mark.django_db(transaction=True)
+def test_answers_outlast_pruning_while_their_workflow_waits(settings) -> None:
+    options = {"KEEP_DONE": DAY, "KEEP_FAILED": DAY}
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    send_answer("a")
+    chain(ask.s("a"), ask.s("b")).enqueue()
+    run_jobs(until_idle=True)
+    move_back(2 * DAY)
+    prune()
+    assert (Job.objects.count(), Answer.objects.count()) == (2, 2)
+    send_answer("b")
+    run_jobs(until_idle=True, raise_errors=True)
+    move_back(2 * DAY)
+    prune()
+    assert (Job.objects.count(), Answer.objects.count()) == (0, 0)
+
+
 def test_deleting_a_customers_jobs_deletes_their_keys_and_answers() -> None:
     send_answer("a", "personal")
     start(ask.using(headers={"tenant": 42}), "a", "b")

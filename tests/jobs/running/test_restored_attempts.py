@@ -113,6 +113,13 @@ def test_manual_retry_starts_at_the_first_attempt() -> None:
     assert attempts == [1, 2, 3, 4, 1, 2, 3]
 
 
+def test_manual_retry_by_older_code_keeps_the_raised_maximum() -> None:
+    progress_until.enqueue(1)
+    Job.objects.update(max_attempts=5, declared_max_attempts=3)
+    run_jobs(until_idle=True)
+    assert (attempts, backoffs) == ([1, 2, 3, 4, 5], [1, 1, 1, 2])
+
+
 def test_replaced_job_starts_at_the_first_attempt() -> None:
     unique = progress_until.using(unique_key="key")
     unique.enqueue(5)
