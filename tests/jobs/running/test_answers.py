@@ -299,7 +299,7 @@ def test_key_of_another_job_fails_without_a_retry(is_answered) -> None:
     second = ask.enqueue("a")
     run_jobs(until_idle=True)
     (error,) = get_errors(second)
-    assert "belongs to another job" in error
+    assert f"belongs to another job ({first.id})" in error
     send_answer("a", 1)
     assert finish(first) == [1]
 
