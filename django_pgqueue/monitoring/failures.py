@@ -19,6 +19,7 @@ from ..db.sql import fetch_all, fetch_dicts
 from ..formatting import get_first_line
 from ..models.querysets import build_same_header_sql
 from .counts import CappedCount
+from .tasks import FAILING_RATE
 
 # The number of recent rows (such as failures) to read, and the number of failure groups to return.
 MAX_SCANNED_ROWS = 2_000
@@ -47,10 +48,12 @@ NO_FILTERS = FailureFilters()
 class FailureGroup:
     """A group of job failures that have the same task and cause (exception class and kind of failure).
 
-    `at`, `job_id` and `message` describe the newest failure. `is_open` means that the problem is unresolved:
-    a job from the 20 newest failures still has not succeeded, or the time since the newest failure is shorter than
-    the time that the failures span. `is_partial` means that older failures of the period were not read, so `count`
-    and `jobs` are lower bounds.
+    `at`, `job_id` and `message` describe the newest failure. `is_partial` means that older failures of the period
+    were not read, so `count` and `jobs` are lower bounds.
+
+    `is_open` means that the problem is unresolved, because a job from the 20 newest failures has failed permanently.
+    Frequent failures are also open until those jobs have succeeded, and the time since the newest failure is twice
+    the longest gap between two. They are frequent if they reach `FAILING_RATE`, or average two for each job.
     """
 
     task: str
@@ -139,26 +142,34 @@ def find_failure_scan_limit(
 # backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
 # was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
 # EXISTS would let the planner scan the table in the hope of an early match. Cancellations are sorted last instead of
-# being filtered out, so that all_rows is returned even if there is no other group.
+# being filtered out, so that all_rows is returned even if there is no other group. Each group reads at most an hour of
+# statistics, by their primary key.
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at AS at, f.job_id,
            left(f.message, 200) AS message,
-           statement_timestamp() - f.created_at < f.created_at - recent.since
+           is_frequent AND statement_timestamp() - f.created_at < 2 * recent.longest_gap
            OR EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
                WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
-                   SELECT bool_or(later.id > j.id AND later.task = j.task AND later.state <> 'done')
+                   SELECT bool_or(later.id > j.id AND later.task = j.task
+                                  AND (later.state = 'failed' OR is_frequent AND later.state <> 'done'))
                    FROM django_pgqueue_job AS later
                    WHERE {build_same_header_sql(EXTERNAL_ID_HEADER, "later.headers", "j.headers")})
-               ELSE j.state <> 'done' END) AS is_open,
+               ELSE j.state = 'failed' OR is_frequent AND j.state <> 'done' END) AS is_open,
            recent.all_rows = %(most)s AS is_partial, recent.all_rows
     FROM (
         SELECT task, exception_class, kind, count(*), count(DISTINCT job_id) AS jobs, max(id) AS newest,
                (array_agg(job_id ORDER BY id DESC))[:20] AS newest_jobs, min(created_at) AS since,
-               sum(count(*)) OVER () AS all_rows
-        FROM ({_NEWEST_FAILURES}) AS newest WHERE {_IS_SELECTED}
+               COALESCE(max(gap), '0') AS longest_gap, sum(count(*)) OVER () AS all_rows
+        FROM (SELECT *, created_at - lag(created_at) OVER (PARTITION BY task, exception_class, kind ORDER BY id) AS gap
+              FROM ({_NEWEST_FAILURES}) AS newest WHERE {_IS_SELECTED}) AS selected
         GROUP BY task, exception_class, kind
         ORDER BY kind = ANY (%(cancellations)s), count(*) DESC, max(id) DESC OFFSET %(offset)s LIMIT %(groups)s
     ) AS recent JOIN django_pgqueue_failure AS f ON f.id = recent.newest
+    CROSS JOIN LATERAL (
+        SELECT recent.count >= LEAST(2 * recent.jobs, {FAILING_RATE} * (recent.count + COALESCE(sum(done), 0)))
+        FROM django_pgqueue_jobstats WHERE task = recent.task
+          AND minute >= date_trunc('minute', GREATEST(recent.since, statement_timestamp() - interval '1 hour'))
+    ) AS rate (is_frequent)
     ORDER BY recent.count DESC, recent.newest DESC
 """
 

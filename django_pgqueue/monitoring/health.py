@@ -588,7 +588,7 @@ def find_frequent_failure_problems(
 ) -> Iterator[Problem]:
     """Yield a warning for each task that has often failed with the same cause.
 
-    Failures are ignored once they have stopped and the affected jobs have succeeded.
+    Failures that retries absorb are ignored if they are rare or have stopped. See `FailureGroup.is_open`.
     """
     for group in groups:
         if group.count >= thresholds.failures and group.is_open:
