@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from django_pgqueue import Backoff, operations, task
+from django_pgqueue import Backoff, operations, send_answer, task
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.testing import run_jobs
 from tests.support.history import get_history_summary
@@ -59,3 +59,21 @@ def test_limit_of_zero_comes_first(is_paused: bool) -> None:
     first, *others = get_history_summary(job_id)
     assert first == "blocked: the concurrency of the limit k is set to 0, so none of its jobs can start"
     assert ["paused" in sentence for sentence in others] == [True] * is_paused
+
+
+@task(limit="order", ordered=True, takes_context=True, backoff=Backoff(base=HOUR))
+def approve(context: Any) -> None:
+    context.receive_answer("approval", timeout=HOUR)
+    raise ConnectionError
+
+
+def test_ordered_key_says_that_its_first_job_waits_for_an_answer() -> None:
+    first, second = approve.enqueue(), approve.enqueue()
+    run_jobs()
+    assert get_history_summary(int(second.id))[0].endswith(
+        f"job {first.id} (scheduled) comes first; it is waiting for an answer"
+    )
+    send_answer("approval")
+    run_jobs()
+    assert get_history_summary(int(first.id))[0].startswith("Scheduled for")
+    assert get_history_summary(int(second.id))[0].endswith("its retry is due in N s")
