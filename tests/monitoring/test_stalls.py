@@ -271,6 +271,12 @@ def test_invalid_health_thresholds_are_rejected(thresholds, message):
         parse_backend_options("default", {"HEALTH_THRESHOLDS": thresholds})
 
 
+def stage_paused_limit() -> None:
+    LimitState.objects.create(key="paused", concurrency=1, paused_until=Now() + HOUR)
+    job_id = new_job(state="blocked", limit_key="paused")
+    Job.objects.filter(pk=job_id).update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR)
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
 def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
@@ -292,6 +298,7 @@ def test_each_simulated_incident_fires_its_prometheus_alert(tmp_path):
         "ScheduleOverdue": stage_overdue_schedule,
         "ScheduledRunFailed": stage_failed_schedule,
         "LimitStalled": stage_stalled_limit,
+        "LimitPaused": stage_paused_limit,
         "JobRunningTooLong": stage_long_running_job,
         "RateLimitUnused": stage_unused_rate,
         "QueuePaused": lambda: Job.objects.filter(pk=job_id).update(
