@@ -12,7 +12,8 @@ from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import Model, Q, QuerySet
-from django.db.models.functions import Now
+from django.db.models.functions import Now, Right
+from django.db.models.lookups import In
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
 from django.utils.html import format_html
@@ -32,7 +33,7 @@ from ..monitoring.stalls import fetch_stalled_limits
 from ..operations.limits import resume_limit, save_limit_overrides
 from ..parsing import parse_rate
 from ..redaction import REDACTED
-from ..tasks.limits import get_default_rate_limit_burst
+from ..tasks.limits import get_default_rate_limit_burst, may_be_shared_limit_key
 from . import display
 from .base import ChangeTrackingModelForm, get_job_redactor
 from .changelist import BoundedChangeList
@@ -51,10 +52,22 @@ def limit_key(limit: LimitRow) -> str:
     return display.render_name(limit.key)
 
 
+def _is_used_only_by_spend(limit: LimitRow) -> bool:
+    """Return whether the rate was stored by `spend()`, and no task or job has the key."""
+    has_jobs = limit.job_id or limit.concurrency is not None or limit.active.value or limit.blocked.value
+    return limit.rate is not None and not (has_jobs or may_be_shared_limit_key(limit.key))
+
+
 def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     """Return the variant and the label of the limit's badge, and a sentence that explains its state."""
     status = limit.status
     stopped = _("The concurrency is 0, so no job is unblocked.") if status.concurrency == 0 else ""
+    counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
+    if _is_used_only_by_spend(limit):
+        counts = _(
+            "Only spend() uses this limit. The jobs that wait for it are running, and are not counted here."
+        )
+        stopped = stopped and counts
     if status.paused_for is not None:
         return "scheduled", _("paused, %(time)s left") % {"time": format_duration(status.paused_for)}, stopped
     if stopped:
@@ -63,7 +76,6 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
         return "failed", _("stalled"), describe_stalled_limit(limit.stall, limit.shown_key)
     if limit.active.value is None:
         return "cancelled", _("unknown"), ""
-    counts = _("%(active)s active, %(blocked)s blocked") % {"active": limit.active, "blocked": limit.blocked}
     if status.is_full or status.is_held or status.next_token_in is not None:
         return "attention" if status.blocked else "done", _("reached"), counts
     if status.active or status.blocked:
@@ -257,6 +269,11 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         if (self.changes.get("concurrency_override") or 0) > 1 and self.instance.status.is_ordered:
             text = _("This limit is ordered, so it runs one job at a time. Enter 0 or 1, or leave it blank.")
             self.add_error("concurrency_override", text)
+        elif self.changes.get("concurrency_override") and _is_used_only_by_spend(self.instance):
+            text = _(
+                "A limit that only spend() uses has no concurrency. Enter 0 to pause it, or leave this blank."
+            )
+            self.add_error("concurrency_override", text)
         if self.changes.keys() & {"rate_override", "burst_override"} and not self.errors:
             values = {**self.initial, **self.changes}
             rate, burst = values["rate_override"], values["burst_override"]
@@ -414,10 +431,10 @@ class LimitAdmin(StatusPageAdmin):
         ]
         return queryset.filter(pk__in=[_unmask_key(term), *found]), False
 
-    def match_history(self, object_id: str) -> Q:
-        """Select the limit's changes, whether or not its key was masked when they were made."""
-        key = _unmask_key(object_id)
-        return Q(object_id=key) | Q(object_id__endswith=build_key_mask(key))
+    def match_history(self, object_ids: list[str]) -> Q:
+        """Select the limits' changes, whether or not their keys were masked when the changes were made."""
+        keys, ending = [*map(_unmask_key, object_ids)], Right("object_id", len(build_key_mask("")))
+        return Q(object_id__in=keys) | Q(In(ending, [*map(build_key_mask, keys)]))
 
     def get_history_names(self, names: dict[str, str]) -> dict[str, str]:
         """Mask the keys that were recorded in full."""

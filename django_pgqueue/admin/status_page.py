@@ -18,11 +18,12 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from ..constants import parse_row_id
-from ..db.routing import get_queue_database
+from ..db.routing import get_queue_database, iter_queue_databases
 from ..monitoring.history import format_timestamp
 from ..operations.changes import select_changes
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
+from .databases import get_page_database
 
 HISTORY_PAGE_SIZE, MAX_HISTORY_PAGES = 100, 1_000
 
@@ -89,7 +90,9 @@ class StatusPageAdmin(ReadOnlyAdmin):
         return form.describe_changes()
 
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
-        """Add an entry to the history, unless nothing has changed."""
+        """Add an entry to the history, unless nothing has changed. All of the queue's databases share one log."""
+        if message and isinstance(message, str) and (alias := get_page_database(request)):
+            message = f"{message} [{alias}]"
         return super().log_change(request, obj, message) if message else None
 
     def save_submitted_form(self, request: HttpRequest, obj: Any) -> HttpResponse | None:
@@ -131,14 +134,16 @@ class StatusPageAdmin(ReadOnlyAdmin):
         obj = self.get_object(request, unquote(object_id)) if object_id else None
         if not self.has_view_or_change_permission(request, obj):
             raise PermissionDenied
-        using, visible = get_queue_database(), self.get_queryset(request).order_by().values("pk")
-        hidden = self.model.objects.using(using).values_list("pk", flat=True).difference(visible)
-        match = self.match_history(unquote(object_id)) if object_id else Q()
-        match &= ~Q(object_id__in=[*map(str, hidden)])
+        using, visible = get_queue_database(), self.get_queryset(request)
+        match = self.match_history([unquote(object_id)]) if object_id else Q()
+        if obj is None and visible.query.where:  # A project's filter cannot say who may see a deleted row.
+            match &= self.match_history([str(pk) for pk in visible.values_list("pk", flat=True)])
         page = min(parse_row_id(request.GET.get("p", "")) or 1, MAX_HISTORY_PAGES)
         end = page * HISTORY_PAGE_SIZE
         content_type = ContentType.objects.get_for_model(self.model, for_concrete_model=False)
         entries = LogEntry.objects.filter(match, content_type=content_type)
+        for alias in set(iter_queue_databases()) - {using}:
+            entries = entries.exclude(change_message__endswith=f" [{alias}]")
         changes: list[tuple[Any, ...]] = [
             (each.action_time, each.user.get_username(), each.object_id, each.object_repr,
              each.get_change_message() or each.get_action_flag_display())
@@ -160,9 +165,9 @@ class StatusPageAdmin(ReadOnlyAdmin):
         }
         return TemplateResponse(request, "admin/django_pgqueue/history.html", context)
 
-    def match_history(self, object_id: str) -> Q:
-        """Return the condition that selects a row's entries in the history."""
-        return Q(object_id=object_id)
+    def match_history(self, object_ids: list[str]) -> Q:
+        """Return the condition that selects these rows' entries in the history."""
+        return Q(object_id__in=object_ids)
 
     def get_history_names(self, names: dict[str, str]) -> dict[str, str]:
         """Return the names to show in the history, by object ID, given the recorded ones."""

@@ -6,12 +6,13 @@ from io import StringIO
 
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.admin.utils import quote
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.test import Client
 
 from django_pgqueue import operations
-from django_pgqueue.admin import WorkerAdmin, status_page
+from django_pgqueue.admin import LimitAdmin, WorkerAdmin, status_page
 from django_pgqueue.models import Event, LimitState, Worker
 from tests.admin.helpers import Staff
 from tests.admin.paths import QUEUES, SCHEDULES
@@ -118,3 +119,51 @@ def test_pages_interleave_both_sources(superuser_client: Client, monkeypatch) ->
     ]
     assert pages == [["admin", "bob", "admin"], ["anna"], []]
     assert 'href="?p=2"' in superuser_client.get(f"{QUEUES}history/").text
+
+
+@pytest.mark.slow
+def test_restricted_list_hides_deleted_and_masked_rows_of_others(
+    superuser_client: Client, monkeypatch
+) -> None:
+    for key in ("own", "https://own:hunter2@example.com/", "https://other:hunter2@example.com/", "pruned"):
+        operations.set_limit(key, concurrency=1, by="anna")
+    LimitState.objects.filter(key="pruned").delete()
+    masked = get_rows(superuser_client, f"{LIMITS}history/")[2][1]
+    get_queryset = LimitAdmin.get_queryset
+    monkeypatch.setattr(
+        LimitAdmin, "get_queryset", lambda *args: get_queryset(*args).filter(key__contains="own")
+    )
+    assert [row[1] for row in get_rows(superuser_client, f"{LIMITS}history/")] == [masked, "own"]
+    assert get_rows(superuser_client, f"{LIMITS}pruned/history/") == []
+    assert len(get_rows(superuser_client, f"{LIMITS}{quote(masked)}/history/")) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_change_is_listed_only_for_its_database(superuser_client: Client, settings) -> None:
+    backend = "django_pgqueue.backend.PgQueueBackend"
+    settings.TASKS = {
+        alias: {"BACKEND": backend, "OPTIONS": {"DATABASE": alias}} for alias in ("default", "other")
+    }
+    superuser_client.post(f"{QUEUES}default/pause/?database=other")
+    operations.resume_queue("default", by="anna", using="other")
+    assert get_rows(superuser_client, f"{QUEUES}history/?database=default") == []
+    rows = [("anna", "default", "Resumed"), ("admin", "default", "Paused [other]")]
+    assert get_rows(superuser_client, f"{QUEUES}history/?database=other") == rows
+
+
+def test_queue_concurrency_is_recorded(superuser_client: Client) -> None:
+    for concurrency in (3, None):
+        operations.set_queue_concurrency("default", concurrency, by="anna")
+    rows = get_rows(superuser_client, f"{QUEUES}default/history/")
+    assert [row[2] for row in rows] == ["Cleared the concurrency", "Set the concurrency to 3"]
+
+
+def test_enabling_and_disabling_a_schedule_is_recorded(superuser_client: Client) -> None:
+    schedule = create_schedule()
+    operations.disable_schedule("nightly", by="anna")
+    for name in ("bob", "carl"):
+        operations.enable_schedule("nightly", by=name)
+    rows = [("bob", "nightly", "Enabled"), ("anna", "nightly", "Disabled")]
+    for path in ("", f"{schedule.pk}/"):
+        assert get_rows(superuser_client, f"{SCHEDULES}{path}history/") == rows

@@ -11,6 +11,8 @@ from django.test import Client
 
 from django_pgqueue import Middleware, Rate, operations, task
 from django_pgqueue.constants import ORDERED
+from django_pgqueue.db.sql import fetch_all
+from django_pgqueue.jobs.running.quotas import BOOK_TURN
 from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.limits import format_rate
 from django_pgqueue.parsing import parse_rate
@@ -138,3 +140,17 @@ def test_schedule_from_monday_to_sunday_runs_every_day(superuser_client: Client)
     superuser_client.post(url, build_form_data(superuser_client, url, rule="0 9 * * MON-SUN"))
     assert Schedule.objects.get().rule == "0 9 * * MON-7"  # Workers of earlier releases can read this.
     assert "at 09:00 every day" in get_page_text(superuser_client.get(url))
+
+
+@pytest.mark.slow
+def test_limit_that_only_spend_uses_says_so_and_refuses_a_concurrency(superuser_client: Client) -> None:
+    booking = {"key": KEY, "rate": 1.0, "burst": 1.0, "cost": 600.0, "max_wait": 1.0}
+    fetch_all(BOOK_TURN, booking, "default")
+    text = get_page_text(superuser_client.get(PAGE))
+    assert "reached Only spend() uses this limit" in text and "0 blocked" not in text
+    errors = get_form_errors(post_overrides(superuser_client, concurrency_override="5"))
+    assert "has no concurrency" in errors["concurrency_override"][0]
+    assert save_overrides(superuser_client, concurrency_override="0") == "concurrency 0, 1/s"
+    assert "is unblocked" not in get_page_text(superuser_client.get(PAGE))
+    Job.objects.create(task="t", state="blocked", limit_key=KEY)
+    assert save_overrides(superuser_client, concurrency_override="5") == "concurrency 5, 1/s"
