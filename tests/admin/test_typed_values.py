@@ -154,3 +154,10 @@ def test_limit_that_only_spend_uses_says_so_and_refuses_a_concurrency(superuser_
     assert "is unblocked" not in get_page_text(superuser_client.get(PAGE))
     Job.objects.create(task="t", state="blocked", limit_key=KEY)
     assert save_overrides(superuser_client, concurrency_override="5") == "concurrency 5, 1/s"
+
+
+@pytest.mark.parametrize(("burst", "rule"), [(1, "100/s"), (None, "100/s, burst 5")])
+def test_burst_from_python_stays_although_it_is_the_default(superuser_client: Client, burst, rule) -> None:
+    LimitState.objects.create(key=KEY, concurrency=2)
+    operations.set_limit(KEY, rate=Rate(2, burst=burst))
+    assert save_overrides(superuser_client, rate_override="100/s") == rule
