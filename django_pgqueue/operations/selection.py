@@ -3,8 +3,8 @@
 Workers and other operators keep changing the jobs. An operation compares each locked row with its `SelectedJob`, so
 that it can skip a job that the operator would no longer have chosen.
 
-A selection leaves out the settling jobs, which decide whether a workflow's `on_failure` step is due, unless they are
-unsuccessful and so need a retry. Deletion passes `include_settling`, because they hold that step's arguments.
+A settling job decides whether a workflow's `on_failure` step is due. An operation reaches it by its ID, but a filter
+leaves it out, unless it needs a retry. Deletion always reaches it, because it holds that step's arguments.
 """
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ from itertools import batched, chain, groupby, islice
 from typing import Any, NamedTuple, TypeGuard
 
 from django.db import transaction
-from django.db.models import Model, QuerySet
+from django.db.models import Model, Q, QuerySet
 
 from ..constants import FINISHED_STATES, SETTLE_TASK, State
 from ..db.routing import get_queue_database, iter_queue_databases
-from ..db.sql import fetch_all
+from ..db.sql import fetch_all, select_ids
 from ..models import Job
 from ..policies.prerequisites import AWAITS_PREREQUISITES
 from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
 
 FETCH_SIZE = 10_000
-_COLUMNS = ("pk", "generation", "state", "task")
+_COLUMNS = ("pk", "generation", "state")
+# The jobs that a filter leaves out.
+IS_SETTLING = Q(task=SETTLE_TASK) & ~Q(state__in=(State.FAILED, State.CANCELLED))
 
 
 class SelectedJob(NamedTuple):
@@ -132,17 +134,15 @@ def read_selection(
     if is_job_queryset(jobs):
         loaded_from = getattr(jobs, "_db", None)  # `jobs.db` could be a read replica.
         database = choose_job_database("The queryset", loaded_from, using, iter_queue_databases())
-        return read_queryset(jobs, database, include_settling=include_settling)
+        return read_queryset(jobs, database, omit_settling=not include_settling)
     references, database = _resolve_references(jobs, using)
     ids = sorted({job_id for _, job_id in references if job_id is not None})
-    rows = {job_id: (job_id, 0, "", "") for job_id in ids}
+    selected = {job_id: SelectedJob(job_id, 0, was_finished=False) for job_id in ids}
     for page in batched(ids, FETCH_SIZE, strict=False):
-        rows.update(
-            (row[0], row) for row in Job.objects.using(database).filter(pk__in=page).values_list(*_COLUMNS)
-        )
-    selected = {job.id: job for job in _build_jobs(rows.values(), include_settling)}
+        rows = Job.objects.using(database).filter(pk__in=page).values_list(*_COLUMNS)
+        selected.update((job.id, job) for job in _build_jobs(rows))
     for job, job_id in references:
-        if job_id is None or job_id not in selected:
+        if job_id is None:
             continue
         if isinstance(job, Job):
             if "state" not in job.get_deferred_fields() and job.state in FINISHED_STATES:
@@ -172,9 +172,7 @@ def _resolve_references(jobs: object, using: str | None) -> tuple[list[tuple[Any
     return [(job, job_id) for job, job_id, _ in references], aliases[0]
 
 
-def read_queryset(
-    queryset: QuerySet[Job, Any], using: str, *, include_settling: bool = False
-) -> JobSelection:
+def read_queryset(queryset: QuerySet[Job, Any], using: str, *, omit_settling: bool = False) -> JobSelection:
     """Read all jobs of a queryset in one statement, because changing some could alter which others it matches."""
     jobs, query = queryset.using(using), queryset.query
     if query.has_select_fields and not {"pk", "id"}.intersection(query.values_select):
@@ -186,18 +184,20 @@ def read_queryset(
     if query.has_select_fields and query.combinator:  # The parts of a union keep their own columns.
         jobs = Job.objects.using(using).filter(pk__in=jobs.values("pk"))
     rows = jobs.values_list(*_COLUMNS)
-    if rows.query.is_sliced or rows.query.distinct_fields or rows.query.combinator:
-        return JobSelection(_build_jobs(sorted(rows), include_settling), using)
-    rows = rows.order_by("pk")
+    query = rows.query
+    # Another filter is impossible for these queries, or would change the jobs that they match.
+    if query.is_sliced or query.distinct_fields or query.combinator or query.where.contains_over_clause:
+        found = list(_build_jobs(sorted(rows)))
+        settling = Job.objects.using(using).filter(IS_SETTLING, pk__in=select_ids(job.id for job in found))
+        omitted_ids = set(settling.values_list("pk", flat=True) if omit_settling else ())
+        return JobSelection((job for job in found if job.id not in omitted_ids), using)
+    rows = (rows.exclude(IS_SETTLING) if omit_settling else rows).order_by("pk")
     rows.query.standard_ordering = True  # order_by() does not undo reverse().
     # Behind a connection pooler, a server-side cursor only works inside a transaction.
     with transaction.atomic(using=using):
-        return JobSelection(_build_jobs(rows.iterator(chunk_size=FETCH_SIZE), include_settling), using)
+        return JobSelection(_build_jobs(rows.iterator(chunk_size=FETCH_SIZE)), using)
 
 
-def _build_jobs(rows: Iterable[tuple[int, int, str, str]], include_settling: bool) -> Iterator[SelectedJob]:
-    for (job_id, generation, state, task), _duplicates in groupby(
-        rows
-    ):  # A join can return a job several times.
-        if include_settling or task != SETTLE_TASK or state in (State.FAILED, State.CANCELLED):
-            yield SelectedJob(job_id, generation, state in FINISHED_STATES)
+def _build_jobs(rows: Iterable[tuple[int, int, str]]) -> Iterator[SelectedJob]:
+    for (job_id, generation, state), _duplicates in groupby(rows):  # A join can return a job several times.
+        yield SelectedJob(job_id, generation, state in FINISHED_STATES)

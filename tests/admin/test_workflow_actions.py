@@ -172,13 +172,10 @@ def test_workflow_without_compensation_is_cancelled_without_a_question(
     assert not Job.objects.unfinished().exists()
 
 
-def test_settling_job_is_neither_offered_nor_counted(superuser_client: Client, run_action: Any) -> None:
+def test_settling_job_is_neither_cancelled_nor_counted(superuser_client: Client) -> None:
     *_, blocked, settling = enqueue_half_finished()
-    assert superuser_client.get(f"{JOBS}{settling}/change/").context["job_actions"] == []
-    messages = run_action(superuser_client, "cancel_jobs", Job(pk=settling))
-    assert messages == ["This action applies to none of the selected jobs."]
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", "_selected_action": [blocked, settling]})
-    assert "Cancel 1 job?" in get_page_text(page) and "left out" not in get_page_text(page)
+    assert "Cancel 1 job?" in get_page_text(page) and "1 other job is left out" in get_page_text(page)
     with pytest.raises(CommandError, match="Some jobs were not changed"):
         run_jobs_command("cancel", str(settling))
     assert count_compensations() == 0

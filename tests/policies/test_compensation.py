@@ -240,12 +240,13 @@ def enqueue_half_finished_workflows(count: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "select", [lambda jobs: jobs, list, lambda jobs: jobs.values_list("pk", flat=True)[:999]]
+    ("select", "skipped"),
+    [(lambda jobs: jobs, 0), (list, 4), (lambda jobs: jobs.values_list("pk", flat=True)[:999], 0)],
 )
-def test_cancelling_a_queue_undoes_every_workflow(select) -> None:
+def test_cancelling_a_queue_undoes_every_workflow(select, skipped: int) -> None:
     enqueue_half_finished_workflows(4)
     result = operations.cancel(select(Job.objects.filter(queue="default").unfinished()))
-    assert (result.changed, result.skipped) == (8, {})
+    assert (result.changed, sum(result.skipped.values())) == (8, skipped)
     run_jobs(until_idle=True)
     assert sorted(calls) == [0, 1, 2, 3]
 

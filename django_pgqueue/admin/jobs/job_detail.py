@@ -167,8 +167,6 @@ def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
 
 def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
-    if job.task == SETTLE_TASK and job.state not in (State.FAILED, State.CANCELLED):
-        return []  # No selection would include it.
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:
         available.append(actions.RETRY)
@@ -176,7 +174,8 @@ def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[action
         available.append(actions.RUN_NOW)
     if job.state in WAITING_STATES:
         available.append(actions.MOVE)
-    if job.state in UNFINISHED_STATES and not (job.state == State.RUNNING and job.cancel_requested_at):
+    is_stopping = job.state == State.RUNNING and job.cancel_requested_at
+    if job.state in UNFINISHED_STATES and not is_stopping and job.task != SETTLE_TASK:
         available.append(actions.CANCEL)
     return available
 
