@@ -14,7 +14,7 @@ from django_pgqueue import JobContext, chain, get_workflow, group, operations, t
 from django_pgqueue.maintenance.prune import JobPruner, RetentionRule, count_prunable_jobs
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.models.prerequisite import RETURNED_BY_POSITION
-from django_pgqueue.monitoring.workflows import find_on_failure_job
+from django_pgqueue.monitoring.workflows import find_compensation
 from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until
 from tests.maintenance.test_prune import delete_blocking_trigger, upload  # noqa: F401
@@ -179,7 +179,7 @@ def test_workflow_stays_as_long_as_its_failed_compensation(page: int, on_failure
     run_due_jobs()
     age_jobs(20 * DAY)
     assert prune(page) == 0
-    assert find_on_failure_job(results.workflow_id, "default")
+    assert find_compensation(results.workflow_id, "default").task == on_failure.task.module_path
     age_jobs(31 * DAY)
     assert prune(page) and not Job.objects.exists() and not Prerequisite.objects.exists()
 
