@@ -42,14 +42,14 @@ def test_locked_job_undoes_only_its_batch_and_a_second_run_continues(monkeypatch
     assert [get_workflow(ids[0]).counts.total() for ids in (first, second)] == [3, 3]
 
 
-def test_other_jobs_are_not_read() -> None:
+def test_statement_that_holds_locks_reads_no_other_jobs() -> None:
     insert_finished_jobs("done", DAY, 20_000)
     enqueue_without_id(chain(add.s(1), add.s(1)))
     connection.cursor().execute("ANALYZE django_pgqueue_job")
     plans: list[str] = []
 
     def explain(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
-        if "django_pgqueue_job" in sql:
+        if "UPDATE django_pgqueue_job" in sql:
             execute(f"EXPLAIN {sql}", params, many, context)
             plans.extend(line for (line,) in context["cursor"].fetchall())
         return execute(sql, params, many, context)

@@ -421,8 +421,8 @@ def test_revoking_several_leases_skips_job_that_is_claimed_again(monkeypatch: py
     first, second = new_jobs(2, max_attempts=3)
     claim.claim(worker="A", size=ClaimSize(limit=2))
 
-    def reclaim_after_reading(*args: Any) -> selection.JobSelection:
-        jobs = read_queryset(*args)
+    def reclaim_after_reading(*args: Any, **kwargs: Any) -> selection.JobSelection:
+        jobs = read_queryset(*args, **kwargs)
         expire(second)
         reclaim.reclaim(worker="B")
         return jobs
