@@ -21,5 +21,8 @@ class Migration(migrations.Migration):
     dependencies = [("django_pgqueue", "0010_reset_next_run")]
 
     operations = [
-        PostgresSQL(ALTER_COLUMNS.format("SET (n_distinct = -1)"), ALTER_COLUMNS.format("RESET (n_distinct)"))
+        PostgresSQL("SET LOCAL lock_timeout = '2s'", ""),
+        PostgresSQL(
+            ALTER_COLUMNS.format("SET (n_distinct = -1)"), ALTER_COLUMNS.format("RESET (n_distinct)")
+        ),
     ]

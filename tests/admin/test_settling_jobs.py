@@ -23,7 +23,7 @@ from tests.support.commands import run_jobs_command
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-REFUSAL = "starts its workflow's on_failure step, which only deleting it prevents"
+REFUSAL = "undoes its workflow after a failure, and only deleting it prevents that"
 TWO_STAY = "2 settle jobs, which start on_failure steps, move only if you select them individually."
 
 

@@ -134,12 +134,17 @@ def test_deletion_says_first_that_it_removes_a_compensation(superuser_client: Cl
     assert not Job.objects.exists()
 
 
-@pytest.mark.parametrize("action", ["cancel", "delete"])
-def test_removing_an_enqueued_compensation_asks_first(superuser_client: Client, action: str) -> None:
+@pytest.mark.parametrize(
+    ("action", "text"), [("cancel", "only deleting it prevents that"), ("delete", REMOVES_ONE)]
+)
+def test_only_deletion_removes_an_enqueued_compensation_and_asks_first(
+    superuser_client: Client, action, text
+) -> None:
     operations.cancel(enqueue_half_finished()[1])
     run_jobs()
     waiting = Job.objects.ready().get(task=undo.module_path)
-    assert REMOVES_ONE in get_page_text(superuser_client.post(f"{JOBS}{waiting.pk}/{action}/"))
+    assert text in get_page_text(superuser_client.post(f"{JOBS}{waiting.pk}/{action}/", follow=True))
+    assert Job.objects.ready().filter(pk=waiting.pk).exists()
 
 
 @pytest.mark.parametrize(

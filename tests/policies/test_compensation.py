@@ -24,6 +24,7 @@ from tests.admin.helpers import get_page_text
 from tests.policies.test_growth import run  # noqa: F401
 from tests.policies.test_limits_ordered import explain
 from tests.support.concurrency import DatabaseThread
+from tests.support.jobs import claim_one
 from tests.support.pruning import build_job_pruner, prune_until_done
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -284,3 +285,26 @@ def test_unsuccessful_settling_job_is_retried_with_its_queue(state: str) -> None
     assert operations.retry(Job.objects.filter(pk__gt=workflow_id)).changed == 1
     run_jobs(until_idle=True)
     assert calls == ["undo"]
+
+
+def test_step_is_neither_cancelled_nor_repeated_with_its_queue() -> None:
+    workflow = chain(work.s("fails")).enqueue(on_failure=undo.using(run_after=timedelta(minutes=5)).s())
+    run_jobs(until_idle=True, at=timedelta(minutes=1))
+    queue = Job.objects.filter(queue="default", pk__gt=workflow.workflow_id)
+    for force in (False, True):
+        assert "only deleting it prevents that" in str(operations.cancel(queue, force=force))
+    run_jobs(at=timedelta(hours=1))
+    assert "repeating this job could undo it" in str(operations.retry(queue, include_done=True))
+    run_jobs(at=timedelta(hours=1))
+    assert calls == ["fails", "undo"]
+
+
+def test_running_step_is_stopped_only_by_force_and_can_then_be_retried() -> None:
+    chain(work.s("fails")).enqueue(on_failure=undo.s())
+    run_jobs()
+    job_id = claim_one().job_id
+    assert Job.objects.get(pk=job_id).task == undo.module_path
+    assert not operations.cancel(job_id)
+    assert operations.cancel(job_id, force=True).state == "running"
+    Job.objects.filter(pk=job_id).update(state="cancelled", lease_until=None, finished_at=Now())
+    assert operations.retry(job_id)
