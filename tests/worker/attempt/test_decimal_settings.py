@@ -1,73 +1,97 @@
-"""Every job rounds as its task does in a new process, whichever job has imported a module first."""
+"""Every job starts with the `decimal` context of the worker's start, and no later import can change it."""
 
-import subprocess
+import decimal
 import sys
+from importlib import import_module
 from textwrap import dedent
 
 import pytest
-
-pytestmark = pytest.mark.slow
+from django.core.exceptions import ImproperlyConfigured
 
 HEADER = """
 import decimal
-from typing import TYPE_CHECKING
 from django_pgqueue import task
 
 def describe():
     context = decimal.getcontext()
-    return f"{context.rounding} {context.prec} {context.traps[decimal.FloatOperation]}"
+    return f"{context.rounding} {context.prec}"
 """
-TASK = """
-@task
-def run():
-    description = describe()
-    decimal.getcontext().prec = 3
-    return description
-"""
-HALF_UP = "decimal.getcontext().rounding = decimal.ROUND_HALF_UP"
 MODULES = {
-    "lazy": """
-        @task
-        def run():
-            from . import billing, tax
-            return describe()
-    """,
-    "billing": f"from . import plain\n{HALF_UP}{TASK}",
-    "tax": f"{HALF_UP}\nimport copy\nSAVED = copy.deepcopy(decimal.getcontext()){TASK}",
-    "plain": f"if TYPE_CHECKING:\n    import rounding.tax\ndef unused():\n    import rounding.tax{TASK}",
-    "invoices": f"from .billing import HALF\ndecimal.getcontext().traps[decimal.FloatOperation] = True{TASK}",
-    "reports": """
-        decimal.setcontext(decimal.Context(prec=9, rounding=decimal.ROUND_DOWN))
+    "__init__": "decimal.getcontext().rounding = decimal.ROUND_HALF_UP",
+    "same": "decimal.getcontext().rounding = decimal.ROUND_HALF_UP\nTHIRD = decimal.Decimal(1) / 3",
+    "tax": "decimal.getcontext().prec = 3",
+    "jobs": """
+        def load_tax():
+            from . import tax
 
         @task
-        async def run():
+        def disturb():
+            decimal.getcontext().prec = 3
+            from . import same
+            return f"{describe()} {len(str(same.THIRD))}"
+
+        @task
+        def report():
             return describe()
+
+        @task
+        async def report_async():
+            return describe()
+
+        @task
+        def import_late():
+            decimal.getcontext().prec = 3
+            try:
+                load_tax()
+            except Exception as error:
+                return str(error)
     """,
 }
-CALL = """
-import sys, django, importlib
-django.setup()
-print(importlib.import_module(sys.argv[1]).run.call())
-"""
 
 
-@pytest.mark.parametrize("pool", ["processes", "threads"])
-def test_job_has_settings_of_its_own_imports(harness, tmp_path, pool):
+@pytest.fixture
+def package(tmp_path):
     (package := tmp_path / "rounding").mkdir()
-    (package / "__init__.py").touch()
     for name, source in MODULES.items():
-        (package / f"{name}.py").write_text(f"{HEADER}HALF = 0.5\n{dedent(source)}")
-    env = {"PYTHONPATH": str(tmp_path)}
-    expected = {
-        name: subprocess.check_output(
-            [sys.executable, "-c", CALL, f"rounding.{name}"], env=harness.environment | env, text=True
-        ).strip()
-        for name in MODULES
-    }
-    assert len({*expected.values()}) == 4
-    settings = {"tasks": {"TASK_MODULES": ["rounding"]}}
-    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60", settings=settings, env=env)
-    for name in [*MODULES] * 2:
-        job_id = harness.enqueue(f"rounding.{name}.run")
+        (package / f"{name}.py").write_text(f"{HEADER}\n{dedent(source)}")
+    return package
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_jobs_start_with_the_settings_of_the_start_and_later_imports_are_refused(harness, package, pool):
+    def run(name):
+        job_id = harness.enqueue(f"rounding.jobs.{name}")
         harness.wait_state(job_id, "done")
-        assert (name, harness.job(job_id)["result"]) == (name, expected[name])
+        return harness.job(job_id)["result"]
+
+    settings, env = {"tasks": {"TASK_MODULES": ["rounding"]}}, {"PYTHONPATH": str(package.parent)}
+    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60", settings=settings, env=env)
+    for _ in range(2):
+        refusal = run("import_late")
+        assert refusal and "rounding.tax" in refusal and "ready()" in refusal
+        assert run("disturb") == "ROUND_HALF_UP 3 30"
+        assert run("report") == run("report_async") == "ROUND_HALF_UP 28"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "decimal.getcontext().prec = 3",
+        "decimal.getcontext().traps[decimal.FloatOperation] = True",
+        "decimal.setcontext(decimal.ExtendedContext)",
+    ],
+)
+def test_change_is_refused_only_while_the_process_runs_jobs(tmp_path, monkeypatch, settings, change):
+    from django_pgqueue.worker.attempt.decimal_settings import refuse_decimal_changes_by_imports
+
+    (tmp_path / "late_money.py").write_text(f"import decimal\n{change}")
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.ROOT_URLCONF = "late_money"
+    with decimal.localcontext():
+        before = repr(decimal.getcontext())
+        with refuse_decimal_changes_by_imports(), pytest.raises(ImproperlyConfigured, match="late_money"):
+            import_module("late_money")
+        assert repr(decimal.getcontext()) == before
+        import_module("late_money")
+    del sys.modules["late_money"]
