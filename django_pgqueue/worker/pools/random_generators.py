@@ -1,125 +1,92 @@
-"""Give each forked child its own random numbers, as if it had imported the project itself.
+"""Keep forked children from drawing the same random numbers.
 
-A child inherits the state of every generator, and Python reseeds only the one behind `random.random()`. The worker
-therefore finds the generators that the operating system has seeded, and each child reseeds them. A generator that the
-project has seeded keeps its sequence.
+A child inherits the state of every generator, and Python reseeds only the one behind `random.random()`. Each forked
+child therefore reseeds all the others. The project may rely on a generator's seed, so if its own modules hold a
+generator, `runworker` spawns the children instead.
 """
 
 from __future__ import annotations
 
+import gc
 import random
 import sys
 from collections.abc import Sequence
-from itertools import pairwise
+from functools import partial
+from pathlib import PurePath
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ...conf import get_project_module_names
 from ..process.open_files import find_instances
 
-# The parameters of Python's generator, the Mersenne Twister MT19937. Each twist of its state yields STATE_WORDS words.
-STATE_WORDS = 624
-_SHIFT, _MATRIX, _TOP_BIT, _WORD = 397, 0x9908B0DF, 0x8000_0000, 0xFFFF_FFFF
-# Undoing a twist takes about half a millisecond. A generator that has had more twists counts as unseeded.
-MAX_TWISTS = 100
-# NumPy takes 128 bits from the operating system. The chance that its number is smaller than this range is 2**-40.
-NUMPY_ENTROPY = range(2**88, 2**128)
+_CONTAINERS = (
+    dict,
+    frozendict,
+    list,
+    tuple,
+    set,
+    frozenset,
+    partial,
+    CellType,
+    MethodType,
+    BuiltinMethodType,
+)
 
 
-class UnseededGenerators:
-    """The random generators among `objects` that the project has not seeded. Create this before the fork."""
-
-    def __init__(self, objects: Sequence[object]) -> None:
-        generators = find_instances(objects, random.Random)
-        self._python = [
-            each for each in generators if not isinstance(each, random.SystemRandom) and not is_seeded(each)
-        ]
-        self._numpy: Any = sys.modules.get("numpy.random")
-        self._sequences: list[Any] = []
-        self._bit_generators: list[Any] = []
-        self._legacy_generators: list[Any] = []
-        numpy: Any = self._numpy
-        if not hasattr(numpy, "BitGenerator"):  # NumPy is not imported, or is older than 1.19.
-            return
-        found = find_instances(objects, numpy.SeedSequence, numpy.BitGenerator, numpy.RandomState)
-        self._sequences = [
-            each
-            for each in find_instances(found, numpy.SeedSequence)
-            if isinstance(each.entropy, int) and each.entropy in NUMPY_ENTROPY
-        ]
-        ids = set(map(id, self._sequences))
-        self._bit_generators = [
-            each for each in find_instances(found, numpy.BitGenerator) if id(each._seed_seq) in ids
-        ]
-        self._legacy_generators = [
-            each
-            for each in find_instances(found, numpy.RandomState)
-            if id(each._bit_generator._seed_seq) in ids
-        ]
-
-    def reseed(self) -> None:
-        """Reseed the generators in place, and NumPy's global one. Call this in a new child."""
-        for generator in self._python:
-            random.Random.seed(generator)
-        for sequence in self._sequences:  # Generator.spawn() derives its generators from these.
-            sequence.__init__(**{**sequence.state, "entropy": None})
-        for bit_generator in self._bit_generators:
-            # Another library's generator may need more arguments.
-            if type(bit_generator).__module__.startswith("numpy."):
-                bit_generator.state = type(bit_generator)(bit_generator._seed_seq).state
-        for legacy in self._legacy_generators:  # Each may have a normal variate in reserve.
-            legacy.set_state({**legacy.get_state(legacy=False), "has_gauss": 0})
-        if self._numpy is not None:
-            self._numpy.seed()
+def find_generators(objects: Sequence[object]) -> list[Any]:
+    """Return the objects that hold the state of one of Python's or NumPy's generators."""
+    numpy: Any = sys.modules.get("numpy.random")
+    types = (numpy.SeedSequence, numpy.BitGenerator, numpy.Generator, numpy.RandomState) if numpy else ()
+    found = find_instances(objects, random.Random, *types)
+    return [each for each in found if not isinstance(each, random.SystemRandom)]
 
 
-def is_seeded(generator: random.Random) -> bool:
-    """Return whether a generator was given a seed, which Python does not record.
+def reseed(generators: Sequence[Any]) -> None:
+    """Reseed the result of `find_generators()` in place. Call this in a new child."""
+    numpy: Any = sys.modules.get("numpy.random")
+    for each in generators:
+        if isinstance(each, random.Random):
+            random.Random.seed(each)
+        elif isinstance(each, numpy.SeedSequence):  # Generator.spawn() derives its generators from this.
+            each.__init__(**{**each.state, "entropy": None})
+        elif isinstance(each, numpy.RandomState):  # It may have a normal variate in reserve.
+            each.set_state({**each.get_state(legacy=False), "has_gauss": 0})
+        # Another library's bit generator may need arguments.
+        elif isinstance(each, numpy.BitGenerator) and type(each).__module__.startswith("numpy."):
+            each.state = type(each)().state
 
-    The first state is computed from STATE_WORDS words: either a seed that is repeated to that length, or as many words
-    from the operating system. That computation and each twist are reversible, so the repetition can be found again.
+
+def describe_project_generator() -> str | None:
+    """Name a variable of the project's own modules that holds a generator, or return None.
+
+    The search enters containers and the project's functions, classes and instances, but no library's objects.
     """
-    *state, position = random.Random.getstate(generator)[1]
-    is_unused = state[0] == _TOP_BIT and position == STATE_WORDS
-    for _ in range(1 if is_unused else MAX_TWISTS + 1):
-        words = _recover_seed_words(state)
-        if len(words) - len(set(words)) > 16:  # Among random words, even one repetition is rare.
-            return True
-        _undo_twist(state)
-    return False
+    modules = {name: vars(each) for name, each in sys.modules.copy().items() if type(each) is ModuleType}
+    own = {name for name, variables in modules.items() if _is_own_module(name, variables.get("__file__"))}
+    libraries = [modules[name] for name in modules.keys() - own]
+    # Skip what the project has imported from a library, such as the generator behind `random.choice`.
+    seen = {
+        *map(id, modules.values()),
+        *(id(each) for library in libraries for each in library.copy().values()),
+    }
+    for module in sorted(own):
+        for name, value in modules[module].copy().items():
+            objects = [value]
+            while objects := [each for each in objects if gc.is_tracked(each) and id(each) not in seen]:
+                if find_generators(objects):
+                    return f"{module}.{name} holds a random generator"
+                seen.update(map(id, objects))
+                objects = gc.get_referents(*(each for each in objects if _can_enter(each, own)))
+    return None
 
 
-def _mix(word: int, factor: int) -> int:
-    return (word ^ word >> 30) * factor & _WORD
+def _is_own_module(name: str, file: str | None) -> bool:
+    if file is None or name.partition(".")[0] in sys.stdlib_module_names:
+        return False
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+    return not is_installed or any(f"{name}.".startswith(f"{each}.") for each in get_project_module_names())
 
 
-def _build_state_before_seeding() -> list[int]:
-    state = [19650218]
-    for index in range(1, STATE_WORDS):
-        state.append(_mix(state[-1], 1812433253) + index & _WORD)
-    return state
-
-
-_STATE_BEFORE_SEEDING = _build_state_before_seeding()
-
-
-def _recover_seed_words(state: list[int]) -> list[int]:
-    """Undo the two passes that mix a seed into the state. Omit the first words, which each pass visits twice."""
-    first_pass = [
-        (word + index & _WORD) ^ _mix(previous, 1566083941)
-        for index, (previous, word) in enumerate(pairwise(state[2:]), start=3)
-    ]
-    return [
-        word - (initial ^ _mix(previous, 1664525)) & _WORD
-        for initial, (previous, word) in zip(_STATE_BEFORE_SEEDING[4:], pairwise(first_pass), strict=True)
-    ]
-
-
-def _undo_twist(state: list[int]) -> None:
-    """Restore the previous state in place. A twist combines each word's top bit with the next word's other bits."""
-
-    def recover_bits(index: int) -> int:
-        word = state[index] ^ state[(index + _SHIFT) % STATE_WORDS]
-        return (word ^ _MATRIX) << 1 | 1 if word & _TOP_BIT else word << 1
-
-    for index in reversed(range(STATE_WORDS)):
-        state[index] = recover_bits(index) & _TOP_BIT
-        state[index] |= recover_bits(index - 1) & ~_TOP_BIT & _WORD
+def _can_enter(value: Any, own_modules: set[str]) -> bool:
+    definition = value if issubclass(type(value), type | FunctionType) else type(value)
+    return issubclass(type(value), _CONTAINERS) or getattr(definition, "__module__", None) in own_modules

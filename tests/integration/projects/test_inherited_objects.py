@@ -108,10 +108,30 @@ def test_lines_of_earlier_jobs_survive_the_interruption_of_a_later_one(
     assert (site.folder / "audit").read_text() == "order\n"
 
 
-@start_methods
-def test_only_seeded_generators_repeat_their_numbers_in_each_child(
-    site: Project, flags: list[str], method: str
-) -> None:
+@pytest.mark.parametrize("has_celery", [False, True])
+def test_generators_of_the_project_make_the_worker_spawn(site: Project, has_celery: bool) -> None:
+    source = """
+        import random, time
+
+        def build():
+            generator = random.Random(42)
+            generator.getrandbits(10_000_000)
+            return generator
+
+        seeded, from_clock = build(), random.Random(time.time_ns())
+
+        @task
+        def draw():
+            return [seeded.random() == build().random(), from_clock.random()]
+    """
+    if has_celery:
+        add_celery(site)
+    assert run_jobs(site, source, ["draw"] * 2, "--max-tasks-per-child=1") == "spawned"
+    first, second = (row[0] for row in site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'"))
+    assert first[0] and second[0] and first[1] != second[1]
+
+
+def test_forked_children_reseed_every_generator(site: Project) -> None:
     pytest.importorskip("numpy")
     source = """
         import random
@@ -122,16 +142,15 @@ def test_only_seeded_generators_repeat_their_numbers_in_each_child(
             generators = [random.Random(seed), numpy.random.default_rng(seed), numpy.random.RandomState(seed)]
             return [each.random for each in generators if each.random()]
 
-        unseeded, seeded = [*build(None), numpy.random.random, random.random], build(42)
+        functions = [*build(None), *build(42), numpy.random.random, random.random]
 
         @task
         def draw():
-            return [[each() for each in functions] for functions in (unseeded, seeded, build(42))]
+            return [each() for each in functions]
     """
-    assert run_jobs(site, source, ["draw"] * 3, "--max-tasks-per-child=1", *flags) == method
-    results = [row[0] for row in site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")]
-    assert len({number for unseeded, _, _ in results for number in unseeded}) == 15
-    assert all(seeded == expected for _, seeded, expected in results)
+    assert run_jobs(site, source, ["draw"] * 3, "--max-tasks-per-child=1", "--preload") == "forked"
+    results = site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")
+    assert len({number for (numbers,) in results for number in numbers}) == 24
 
 
 def test_process_that_a_job_forks_leaves_the_files_of_the_job_alone(site: Project) -> None:

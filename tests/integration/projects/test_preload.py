@@ -188,20 +188,6 @@ def test_slow_start_of_the_worker_does_not_count_against_its_children(project: P
     assert run_in_two_children(project, source)[0] == [1, 1]
 
 
-def test_each_child_reseeds_numpy(project: Project) -> None:
-    source = """
-        import random, sys
-
-        generator = sys.modules["numpy.random"] = random.Random()  # It has the same seed() and random().
-
-        @task
-        def probe():
-            return generator.random()
-    """
-    (first, second), _ = run_in_two_children(project, source)
-    assert first != second
-
-
 def test_memory_total_counts_shared_pages_once(project: Project) -> None:
     project.manage("migrate", "django_pgqueue")
     project.append("mysite/tasks.py", "model = b'x' * (300 << 20)\n")
