@@ -51,8 +51,9 @@ def _is_unchanged_retry(request: EnqueueRequest, attempt: CeleryAttempt) -> bool
         with suppress_errors(Exception):  # A message that cannot be read fails its own job.
             # Compare the stored arguments of the job and of its retry, because the task may have mutated its own.
             old, new = (_load_arguments(each.payload, attempt.celery_task) for each in (lease, request))
-            # The pickles compare the objects that have no `==`.
-            return take_fingerprint(old) == take_fingerprint(new) or pickle.dumps(old) == pickle.dumps(new)
+            if (fingerprint := take_fingerprint(old)) is not None:
+                return fingerprint == take_fingerprint(new)
+            return pickle.dumps(old) == pickle.dumps(new) or old == new  # Only pickle can send other objects.
     return False
 
 

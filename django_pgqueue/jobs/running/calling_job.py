@@ -35,7 +35,7 @@ class CallInJob:
 
     @classmethod
     def identify(cls, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> CallInJob | None:
-        """Count a new call. Return None outside a job, or if only this process could compare the arguments.
+        """Count a new call. Return None outside a job, or if the arguments cannot be compared.
 
         A retry may skip some calls, so a position would give one call the key and the values of another. For the same
         reason, the calls inside a `once()` function are counted separately.
@@ -43,8 +43,8 @@ class CallInJob:
         job = CURRENT_JOB.get()
         if job is None:
             return None
-        digest, objects = take_fingerprint([task, args, kwargs, CURRENT_ONCE_NAME.get()])
-        if objects:
+        digest = take_fingerprint([task, args, kwargs, CURRENT_ONCE_NAME.get()])
+        if digest is None:
             return None
         return cls(job, derive_key(get_job_key(job.lease), digest.hex(), job.usage.count_direct_call(digest)))
 

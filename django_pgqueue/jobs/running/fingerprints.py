@@ -9,15 +9,17 @@ from __future__ import annotations
 import dataclasses
 import decimal
 import hashlib
-import weakref
+import sys
 from collections import deque
 from collections.abc import Callable
 from datetime import date, time, timedelta
 from enum import Enum
+from fractions import Fraction
 from functools import partial
+from inspect import getattr_static, unwrap
 from pathlib import PurePath
-from types import MappingProxyType, MethodType
-from typing import Any, NamedTuple
+from types import BuiltinFunctionType, FunctionType, MappingProxyType, MethodType
+from typing import Any
 from uuid import UUID
 
 from asgiref.sync import AsyncToSync, SyncToAsync
@@ -25,7 +27,7 @@ from django.db.models import Model
 from django.utils.duration import duration_iso_string
 from django.utils.functional import Promise
 
-from ...current_job import reraise_interruption
+from ...compat import is_task
 
 _MAX_DEPTH = 120
 _EXACT = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN, traps=[])
@@ -39,6 +41,7 @@ _FORMATS: tuple[tuple[str, Any, Callable[[Any], str | bytes]], ...] = (
     ("none", type(None), str),
     ("bytes", bytes | bytearray | memoryview, bytes),
     ("decimal", decimal.Decimal, lambda value: _EXACT.to_sci_string(_EXACT.normalize(value))),
+    ("fraction", Fraction, str),
     ("uuid", UUID, UUID.__str__),
     ("time", date | time, lambda value: value.isoformat()),
     ("duration", timedelta, duration_iso_string),
@@ -46,53 +49,31 @@ _FORMATS: tuple[tuple[str, Any, Callable[[Any], str | bytes]], ...] = (
 )
 
 
-class Fingerprint(NamedTuple):
-    """What a value was when it was read. Equal values have equal fingerprints.
+def take_fingerprint(value: object) -> bytes | None:
+    """Return a digest that is the same for equal values in every process, or None if `value` cannot be compared.
 
-    Attributes:
-        digest: A hash of the value's data, which is the same in every process.
-        objects: The other objects in the value, such as functions and clients. Only this process can compare them.
+    Data, saved model instances, top-level functions and classes, and the methods of all these can be compared. A model
+    instance counts as its primary key.
     """
-
-    digest: bytes
-    objects: list[_Reference]
-
-
-def take_fingerprint(value: object) -> Fingerprint:
-    """Return the fingerprint of any value. A saved model instance counts as its primary key."""
-    reader = _Reader()
-    return Fingerprint(reader.read(value, 0), reader.objects)
+    try:
+        return _Reader().read(value, 0)
+    except _NotComparable:
+        return None
 
 
-class _Reference:
-    """Compares an object by identity or with `==`. In the first case, it keeps the object alive only if it must."""
+def are_equal(first: object, second: object) -> bool:
+    """Return whether two values can be compared, and are equal."""
+    return (fingerprint := take_fingerprint(first)) is not None and fingerprint == take_fingerprint(second)
 
-    def __init__(self, value: Any, *, by_identity: bool) -> None:
-        self._by_identity = by_identity
-        self._get: Callable[[], Any]
-        try:
-            self._get = weakref.ref(value) if by_identity else lambda: value
-        except TypeError:
-            self._get = lambda: value
 
-    __hash__ = None  # type: ignore[assignment]
-
-    def __eq__(self, other: Any) -> bool:
-        first, second = self._get(), other._get()
-        if first is second or self._by_identity:
-            return first is second and first is not None
-        try:
-            return bool(first == second)
-        except Exception as error:
-            reraise_interruption(error)
-            return False
+class _NotComparable(Exception):
+    """A value contains an object, such as a client or a closure, that can change without any visible sign."""
 
 
 class _Reader:
     """Reads one value. It uses `type()`, because `isinstance()` would evaluate a lazy object."""
 
     def __init__(self) -> None:
-        self.objects: list[_Reference] = []
         self._seen: dict[int, tuple[bytes, object]] = {}  # Holding the object keeps its ID unique.
 
     def read(self, value: Any, depth: int) -> bytes:
@@ -100,16 +81,12 @@ class _Reader:
         for name, types, format_value in _FORMATS:
             if issubclass(kind, types):
                 return _hash(name, format_value(value))
-        if id(value) in self._seen:
-            return self._seen[id(value)][0]
-        count = len(self.objects)
-        self._seen[id(value)] = b"cycle", value
-        digest = self._read_parts(value, depth + 1) if depth < _MAX_DEPTH else self._refer(value)
-        if len(self.objects) == count:
-            self._seen[id(value)] = digest, value
-        else:  # Each occurrence of an object needs its own reference.
-            del self._seen[id(value)]
-        return digest
+        if id(value) not in self._seen:
+            if depth >= _MAX_DEPTH:
+                raise _NotComparable
+            self._seen[id(value)] = b"cycle", value
+            self._seen[id(value)] = self._read_parts(value, depth + 1), value
+        return self._seen[id(value)][0]
 
     def _read_parts(self, value: Any, depth: int) -> bytes:
         kind, read = type(value), partial(self.read, depth=depth)
@@ -128,31 +105,30 @@ class _Reader:
             return _hash("model", read([value._meta.concrete_model._meta.label_lower, value.pk]))
         if issubclass(kind, Enum):
             return _hash("enum", read([kind.__qualname__, value.name]))
-        if dataclasses.is_dataclass(kind) and not _lacks_equality(kind):
+        if dataclasses.is_dataclass(kind) and kind.__eq__ is not object.__eq__:
             fields = {
                 each.name: getattr(value, each.name, None)
                 for each in dataclasses.fields(kind)
                 if each.compare
             }
             return _hash("dataclass", read([kind.__qualname__, fields]))
-        if kind is MethodType:  # A method may change its own object, so that object's data is not read.
-            owner = value.__self__
-            is_model = issubclass(type(owner), Model)
-            return _hash("method", read(value.__func__) + (read(owner) if is_model else self._refer(owner)))
+        if kind is MethodType:
+            return _hash("method", read([value.__func__, value.__self__]))
         if kind is partial:
             return _hash("partial", read([value.func, value.args, value.keywords]))
         if kind is SyncToAsync or kind is AsyncToSync:
             return read(value.func if kind is SyncToAsync else value.awaitable)
-        # For an array or a data frame, `==` is not a boolean.
-        return self._refer(value, by_identity=_lacks_equality(kind) or hasattr(kind, "__array__"))
-
-    def _refer(self, value: object, *, by_identity: bool = True) -> bytes:
-        self.objects.append(_Reference(value, by_identity=by_identity))
-        return _hash("object", "")
+        if issubclass(kind, FunctionType | BuiltinFunctionType | type) and _is_top_level(value):
+            return _hash("function", read([value.__module__, value.__qualname__]))
+        raise _NotComparable
 
 
-def _lacks_equality(kind: Any) -> bool:
-    return kind.__eq__ is object.__eq__
+def _is_top_level(function: Any) -> bool:
+    """Return whether a function or class is the one that its name leads to, possibly behind decorators."""
+    found: Any = sys.modules.get(function.__module__)
+    for name in function.__qualname__.split("."):
+        found = getattr_static(found, name, None)
+    return unwrap(found.func if is_task(found) else found, stop=lambda each: each is function) is function
 
 
 def _hash(name: str, data: str | bytes) -> bytes:

@@ -8,6 +8,7 @@ from decimal import Decimal
 from itertools import count
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import connections, transaction
 from django.utils.translation import gettext_lazy
 
@@ -144,16 +145,43 @@ def call_inside_once(context):
         context.once("balance", charge.call)
 
 
-def call_with_objects(context):
-    charge.call(object())
-
-
-@pytest.mark.parametrize("name", ["call_inside_once", "call_with_objects"])
-def test_call_never_gets_key_or_value_of_skipped_call(name):
-    run(checkout, name)
+def test_call_never_gets_key_or_value_of_skipped_call():
+    run(checkout, "call_inside_once")
     (_, first_key, first_value), (_, key, value) = CALLS
     assert key != first_key
     assert value != first_value
+
+
+@task(takes_context=True)
+def use_context(context, use, orders):
+    if use == "key":
+        CALLS.append(context.idempotency_key)
+    elif use == "once":
+        context.once("pay", CALLS.append, 1)
+    elif use == "aonce":
+        async_to_sync(context.aonce)("pay", CALLS.append, 1)
+    with context.fence():
+        return orders.count()
+
+
+@task
+def call_with_queryset(use):
+    return use_context.call(use, Queue.objects.none())
+
+
+@pytest.mark.parametrize("use", ["key", "once", "aonce"])
+def test_call_that_a_retry_cannot_recognize_fails_before_its_side_effect(use):
+    result = call_with_queryset.enqueue(use)
+    run_jobs()
+    result.refresh()
+    assert (result.status, CALLS) == ("FAILED", [])
+    assert "use_context.call() has an argument" in result.errors[0].traceback
+    assert call_with_queryset.call(use) == 0  # Nothing is retried outside a job.
+
+
+def test_call_that_needs_no_key_accepts_any_argument():
+    call_with_queryset.enqueue("fence")
+    assert [attempt.value for attempt in run_jobs().done] == [0]
 
 
 def call_with_unstorable_value(context):

@@ -35,6 +35,14 @@ class FakeMailer:
         return self.answer
 
 
+HOOKS = {}
+
+
+def call_hook(*args):
+    """Call a test's own function. Only a top-level function like this one may repeat a name in one attempt."""
+    return HOOKS["send"](*args)
+
+
 def start_next_attempt(context):
     """Return the context of the next attempt, after a failure of this one."""
     consumer.fail(context.claimed_job.lease, ValueError(), delay=timedelta(0))
@@ -152,19 +160,21 @@ def test_worker_cannot_read_saved_result_of_new_job_with_reused_id(context):
     newer = build_job_context(claim_one("B"))
     assert newer.claimed_job.lease.key[:2] == context.claimed_job.lease.key[:2]
     mailer = FakeMailer("of the new job")
-    assert newer.once("render", mailer.send) == "of the new job"
+    HOOKS["send"] = mailer.send
+    assert newer.once("render", call_hook) == "of the new job"
     with pytest.raises(LeaseLost):
         context.once("render", pytest.fail)
-    assert newer.once("render", mailer.send) == "of the new job"
+    assert newer.once("render", call_hook) == "of the new job"
     assert len(mailer.calls) == 1
 
 
 def test_context_once_returns_saved_result_after_job_is_completed(context):
     mailer = FakeMailer()
-    context.once("mail", mailer.send)
+    HOOKS["send"] = mailer.send
+    context.once("mail", call_hook)
     with context.complete():
         pass
-    assert context.once("mail", mailer.send) == "sent"
+    assert context.once("mail", call_hook) == "sent"
     assert len(mailer.calls) == 1
 
 
@@ -196,11 +206,9 @@ def test_context_once_is_allowed_in_test_case_transaction(context):
 
 
 def test_nested_calls_with_the_same_name_raise_runtime_error(context):
-    def send():
-        context.once("mail", send)
-
+    HOOKS["send"] = lambda: context.once("mail", call_hook)
     with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
-        context.once("mail", send)
+        context.once("mail", call_hook)
     assert not Effect.objects.exists()
     assert context.once("mail", lambda: context.once("log", lambda: "inner")) == "inner"
     assert Effect.objects.count() == 2
@@ -210,11 +218,9 @@ def test_nested_async_calls_with_the_same_name_raise_runtime_error(context):
     async def nested_once(name, func):
         return await context.aonce(name, func)
 
-    async def send():
-        await context.aonce("mail", send)
-
+    HOOKS["send"] = lambda: context.aonce("mail", call_hook)
     with pytest.raises(RuntimeError, match="already"):
-        async_to_sync(context.aonce)("mail", send)
+        async_to_sync(context.aonce)("mail", call_hook)
     assert not Effect.objects.exists()
     assert async_to_sync(context.aonce)("mail", nested_once, "log", lambda: "inner") == "inner"
     assert Effect.objects.count() == 2
@@ -226,12 +232,13 @@ def test_concurrent_calls_with_the_same_name_raise_runtime_error(context):
 
     def send():
         with pytest.raises(RuntimeError, match="on another thread"):
-            DatabaseThread(lambda: context.once("mail", send)).result()
+            DatabaseThread(lambda: context.once("mail", call_hook)).result()
         calls.append("sent")
         return "sent"
 
-    assert context.once("mail", send) == "sent"
-    assert DatabaseThread(lambda: context.once("mail", send)).result() == "sent"
+    HOOKS["send"] = send
+    assert context.once("mail", call_hook) == "sent"
+    assert DatabaseThread(lambda: context.once("mail", call_hook)).result() == "sent"
     assert calls == ["sent"]
 
 
@@ -298,8 +305,9 @@ def test_async_context_once_calls_function_once_and_saves_result(kind, context):
     func = send if kind == "function" else asend
     first = async_to_sync(context.aonce)("mail", func, 7)
     newer = build_job_context(expire_and_reclaim(context.claimed_job.lease))
-    assert async_to_sync(newer.aonce)("mail", func, 8) == first == [7]
-    assert newer.once("mail", func, 8) == [7]
+    HOOKS["send"] = func
+    assert async_to_sync(newer.aonce)("mail", call_hook, 8) == first == [7]
+    assert newer.once("mail", call_hook, 8) == [7]
     assert calls == [7]
 
 

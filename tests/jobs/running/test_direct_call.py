@@ -1,6 +1,7 @@
 """Mocking a task, and running its function without a job."""
 
 from dataclasses import FrozenInstanceError
+from secrets import token_hex
 from unittest import mock
 
 import django.tasks
@@ -33,10 +34,14 @@ def create_group(context, name, fail=False):
             raise ValueError(name)
 
 
+async def insert_group(name):
+    return await Group.objects.acreate(name=name)
+
+
 @task(takes_context=True)
 async def acreate_group(context, name):
-    await context.aonce("group", Group.objects.acreate, name=name)
-    return (await context.aonce("group", Group.objects.acreate, name=name)).name
+    await context.aonce("group", insert_group, name=name)
+    return (await context.aonce("group", insert_group, name=name)).name
 
 
 @task(takes_context=True)
@@ -104,8 +109,7 @@ def test_direct_call_context_needs_no_database():
     assert (context.attempt, context.headers, context.results) == (1, {"tenant": 1}, [])
     assert (context.lease_lost, context.should_stop, context.deadline) == (False, False, None)
     assert context.idempotency_key != get_context.call().idempotency_key
-    numbers = iter([1, 2])
-    assert [context.once("number", next, numbers) for _ in range(2)] == [1, 1]
+    assert context.once("token", token_hex) == context.once("token", token_hex)
     assert "get_context" in repr(context)
 
 

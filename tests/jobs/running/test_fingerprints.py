@@ -1,29 +1,37 @@
 """Which values count as equal when a task repeats a call."""
 
-import weakref
 from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
 from fractions import Fraction
-from functools import partial
+from functools import partial, wraps
 from uuid import UUID
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.utils.functional import SimpleLazyObject
 
-from django_pgqueue.jobs.running.fingerprints import take_fingerprint
+from django_pgqueue import task
+from django_pgqueue.jobs.running.fingerprints import are_equal, take_fingerprint
 
 
 @dataclass
 class Address:
     city: str
 
+    def format(self): ...
+
 
 class Client:
     def send(self): ...
 
-    def close(self): ...
+    @classmethod
+    def create(cls): ...
+
+
+@task
+def send(): ...
 
 
 def load_group(pk):
@@ -36,7 +44,8 @@ def make_cycle():
     return value
 
 
-CLIENT = Client()
+def decorate(function):
+    return wraps(function)(lambda: function())
 
 
 @pytest.mark.parametrize(
@@ -49,13 +58,16 @@ CLIENT = Client()
         (Address("Rome"), Address("Rome")),
         (load_group(1), load_group(1)),
         (load_group(1).save, load_group(1).save),
-        (CLIENT.send, CLIENT.send),
+        (Client.create, Client.create),
+        (sync_to_async(load_group), load_group),
+        (send.enqueue, send.enqueue),
+        (len, len),
         (partial(str, 1), partial(str, 1)),
         (make_cycle(), make_cycle()),
     ],
 )
 def test_equal_values_have_equal_fingerprints(first, second):
-    assert take_fingerprint(first) == take_fingerprint(second)
+    assert are_equal(first, second)
 
 
 @pytest.mark.parametrize(
@@ -69,9 +81,9 @@ def test_equal_values_have_equal_fingerprints(first, second):
         (Fraction(1, 2), Fraction(1, 3)),
         (Address("Rome"), Address("Oslo")),
         (load_group(1), load_group(2)),
-        (Group(), Group()),
-        (CLIENT.send, CLIENT.close),
-        (CLIENT.send, Client().send),
+        (load_group, make_cycle),
+        (load_group(1).save, load_group(1).delete),
+        (Address("Rome").format, Address("Oslo").format),
         (partial(str, 1), partial(str, 2)),
     ],
 )
@@ -79,17 +91,15 @@ def test_different_values_have_different_fingerprints(first, second):
     assert take_fingerprint(first) != take_fingerprint(second)
 
 
-def test_fingerprint_neither_keeps_nor_evaluates_objects():
-    client = Client()
-    reference = weakref.ref(client)
-    fingerprint = take_fingerprint([client.send, client, SimpleLazyObject(pytest.fail)])
-    del client
-    assert reference() is None
-    assert fingerprint.objects
+def test_other_objects_have_no_fingerprint_and_are_not_evaluated():
+    objects = [Client(), Client().send, Group(), Group.objects.all(), SimpleLazyObject(pytest.fail)]
+    for each in [*objects, lambda: None, decorate(load_group), [].append]:
+        assert take_fingerprint({"argument": [each]}) is None
+        assert not are_equal(each, each)
 
 
 def test_stored_format_of_digest():
     """A retry after an upgrade must derive the same idempotency key."""
     scalars = ["é", True, 1, 1.5, None, b"x", Decimal("1.5"), UUID(int=1), date(2020, 1, 2), timedelta(1)]
     fingerprint = take_fingerprint([scalars, {"a": {1}}, load_group(1), Address("Rome")])
-    assert (fingerprint.digest.hex(), fingerprint.objects) == ("38b6f08849050d26fd479e304c621903", [])
+    assert fingerprint.hex() == "38b6f08849050d26fd479e304c621903"

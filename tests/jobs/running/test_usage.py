@@ -4,10 +4,12 @@ import asyncio
 from contextlib import ExitStack, suppress
 from functools import partial
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
+from django.core.mail import EmailMessage
 
 from django_pgqueue import DoNotRetry, Retry, chain, task
 from django_pgqueue.models import Job
@@ -90,6 +92,20 @@ def repeat_with_changed_dictionary(context):
         context.once("send", str, message)
 
 
+def repeat_with_changed_message(context):
+    message = EmailMessage()
+    for message.to in (["ada@example.com"], ["bob@example.com"]):
+        context.once("send", message.recipients)
+
+
+def repeat_with_changed_closure(context):
+    def send():
+        return user
+
+    for user in (1, 2):  # noqa: B007
+        context.once("send", send)
+
+
 def catch_refusal(context):
     with suppress(Exception):
         repeat_name(context)
@@ -116,9 +132,12 @@ def fence_without_with_and_complete(context):
         pass
 
 
+def make_token(*args, **kwargs):
+    return uuid4().hex
+
+
 def repeat_equal_call(context):
-    send = Mock(side_effect=["sent"])
-    return [context.once("send", partial(send, 1), {"to": [2]}, by=send) for _ in range(2)]
+    return len({context.once("send", partial(make_token, 1), {"to": [2]}, by=make_token) for _ in range(2)})
 
 
 def fall_back_after_failure(context):
@@ -136,8 +155,10 @@ def choose_between_blocks(context):
 # A part of each error message.
 MISTAKES = {
     "repeat_name": "its own name",
-    "repeat_with_new_lambda": "not a new lambda",
+    "repeat_with_new_lambda": "top-level function",
     "repeat_with_changed_dictionary": "its own name",
+    "repeat_with_changed_message": "its own name",
+    "repeat_with_changed_closure": "its own name",
     "catch_refusal": "its own name",
     "catch_refusal_and_complete": "its own name",
     "replace_refusal": "its own name",
@@ -149,7 +170,7 @@ MISTAKES = {
 CORRECT_USES = {
     "use_distinct_names": ["1", "2", "3"],
     "retry_in_loop": "sent",
-    "repeat_equal_call": ["sent", "sent"],
+    "repeat_equal_call": 1,
     "fall_back_after_failure": "sent",
     "enter_blocks_later": None,
     "choose_between_blocks": 7,
