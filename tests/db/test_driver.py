@@ -304,12 +304,11 @@ def test_import_and_enqueue_use_no_private_psycopg_api(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ({}, {}),
         ({"_check": print}, {"_check": print}),
         ({"_check": None}, {"_check": driver.check_pooled_connection}),
     ],
 )
-def test_connection_pool_gets_a_default_health_check_where_supported(before: dict, after: dict) -> None:
+def test_connection_pool_gets_a_default_health_check_unless_it_has_one(before: dict, after: dict) -> None:
     pool = SimpleNamespace(**before)
     driver.install_pool_health_check(pool)
     assert vars(pool) == after

@@ -215,7 +215,7 @@ def test_operator_cannot_retry_a_member_of_a_chord(site: Site, key: str, member:
     assert not accepted and "chord" in message and "Send the workflow again" in message
 
 
-@pytest.mark.compat  # Celery 5.4 and 5.5 remove the next step from the request when they send it.
+@pytest.mark.compat
 @pytest.mark.parametrize(("backend", "pool"), [("file://{}", "threads"), ("django-db", "processes")])
 def test_operator_cannot_repeat_a_done_step_whose_chain_leads_to_a_chord(
     new_site: Callable[..., Site], tmp_path: Path, backend: str, pool: str
