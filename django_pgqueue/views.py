@@ -1,7 +1,5 @@
 """A view that exports queue metrics to Prometheus. Projects add it to their own URLconf."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time
@@ -22,6 +20,7 @@ from .db.routing import get_queue_database, iter_queue_databases
 from .monitoring.databases import query_databases
 from .monitoring.demand import fetch_worker_demand_by_queue
 from .monitoring.overview import Overview, overview
+lazy from .monitoring.prometheus import MultiDatabaseMetrics, QueueMetrics, render_metrics
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 PERMISSION = "django_pgqueue.view_job"
@@ -88,9 +87,6 @@ class MetricsView(View):
             return HttpResponse(
                 text, status=401, content_type=TEXT_CONTENT_TYPE, headers={"WWW-Authenticate": "Bearer"}
             )
-        # Imported here because it takes up to 100 ms, and most web processes never serve metrics.
-        from .monitoring.prometheus import MultiDatabaseMetrics, QueueMetrics, render_metrics
-
         try:
             snapshots = self._get_cached_metrics_data()
         except DatabaseError, InterfaceError, TimeoutError:

@@ -3,19 +3,16 @@
 OpenTelemetry (the `otel` extra) is imported only when tracing is enabled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from opentelemetry.instrumentation.utils import suppress_instrumentation
+lazy from opentelemetry.trace import TracerProvider
 
 from ..tasks.middleware import process_middleware
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import TracerProvider
-
-    from .spans import TracingMiddleware
+lazy from .spans import TracingMiddleware
 
 _installed: TracingMiddleware | None = None
 
@@ -51,8 +48,6 @@ class PgQueueInstrumentor:
                 "Tracing requires OpenTelemetry: pip install 'django-pgqueue-leases[otel]'",
                 name="opentelemetry",
             )
-        from .spans import TracingMiddleware  # imports OpenTelemetry
-
         _set_tracing_middleware(TracingMiddleware(tracer_provider, same_trace=same_trace))
 
     def uninstrument(self, **others: Any) -> None:
@@ -83,7 +78,5 @@ def suppress_query_spans() -> Iterator[None]:
     if _installed is None or find_spec("opentelemetry.instrumentation") is None:
         yield
         return
-    from opentelemetry.instrumentation.utils import suppress_instrumentation
-
     with suppress_instrumentation():
         yield

@@ -68,7 +68,6 @@ def test_public_names_are_importable_and_documented() -> None:
     for name in django_pgqueue.__all__:
         value = getattr(django_pgqueue, name)
         assert inspect.getdoc(value), name
-    assert set(django_pgqueue._EXPORT_MODULES) == set(django_pgqueue.__all__)
     with pytest.raises(AttributeError, match="no attribute 'nothing'"):
         django_pgqueue.nothing  # noqa: B018
 

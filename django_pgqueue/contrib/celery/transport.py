@@ -6,8 +6,6 @@ tasks, so nothing can consume them through the transport.
 The `celery` command imports this module before Django is set up, so modules that use models are imported in methods.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,6 +20,8 @@ from kombu.transport import virtual
 
 from . import internals
 from .messages import RawMessage, open_message
+lazy from .control import count_due_jobs, purge, run_command
+lazy from .publishing import publish
 
 APP = "django_pgqueue.contrib.celery"
 CANNOT_CONSUME = (
@@ -40,8 +40,6 @@ class DeclaredQueue:
     @cached_property
     def message_count(self) -> int:
         """The number of jobs that are waiting for a worker."""
-        from .control import count_due_jobs
-
         return count_due_jobs(self.queue)
 
     def __getitem__(self, index: int) -> Any:
@@ -69,8 +67,6 @@ class Channel(virtual.Channel):
             raise ImproperlyConfigured(
                 f"Add {APP!r} to INSTALLED_APPS to use django_pgqueue as Celery's broker."
             )
-        from .publishing import publish
-
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         if internals.is_control_exchange(exchange):
             return self._run_command(message)
@@ -102,8 +98,6 @@ class Channel(virtual.Channel):
         return sorted(queues)
 
     def _run_command(self, message: RawMessage) -> None:
-        from .control import run_command
-
         command = open_message(message, accept=None).payload  # This process has just serialized it.
         for reply in run_command(command):
             queue, reply_message = internals.build_reply(self, command, reply)
@@ -147,8 +141,6 @@ class Channel(virtual.Channel):
 
     def queue_purge(self, queue: str, **kwargs: Any) -> int:
         """Cancel the queue's waiting Celery jobs, and return their number."""
-        from .control import purge
-
         return purge(queue)
 
 
