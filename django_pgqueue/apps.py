@@ -1,7 +1,5 @@
 """The Django application configuration, which registers the system checks and the `post_migrate` receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, TextIO
 

@@ -1,7 +1,5 @@
 """Format numbers, durations, times and ratios for the admin and the management commands."""
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 from datetime import datetime, timedelta

@@ -11,8 +11,6 @@ dictionaries with one set of keys differ in shape, the entry lists the shape of 
 Layouts are stored, so this format must stay readable. A hash can confirm a guess at secret keys, so never display one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

@@ -4,8 +4,6 @@
 `[[0] * 30000] * 30000` can need gigabytes. The copy therefore stops as soon as its JSON is certain to be too large.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -3,8 +3,6 @@
 Each function raises a ValueError whose message names the cause. Settings files import this module through `Cron`.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Hide secrets in job arguments, headers and results before the admin or a command displays them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Mapping
 from functools import lru_cache, partial

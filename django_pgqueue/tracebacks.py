@@ -1,7 +1,5 @@
 """Format the exceptions of tasks as text that PostgreSQL can store, for the worker's failures and log records."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -4,8 +4,6 @@ A template draws the charts as SVG, without JavaScript or inline styles, so they
 Security Policy. Coordinates are percentages of the plot area, measured from its top left corner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The intermediate page on which an admin action asks for confirmation and for its parameters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise

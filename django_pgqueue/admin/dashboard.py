@@ -1,7 +1,5 @@
 """The dashboard, which presents `monitoring.overview` on the app's admin index page, and its menu entry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The choice is part of the URL, as `?database=ALIAS`, rather than of the session.
 job, and switching the database in one browser tab cannot redirect an action in another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any

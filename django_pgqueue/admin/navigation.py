@@ -1,7 +1,5 @@
 """Build the navigation bar at the top of the queue's admin pages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

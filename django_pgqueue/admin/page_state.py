@@ -1,7 +1,5 @@
 """The values that the admin's views, filters and actions share while they handle one request."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The layout that the pages of a queue, a worker, a schedule and a limit share with the job page, and their history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -9,8 +9,6 @@ submission, so they belong to no job. A lock could not replace the claim, becaus
 transactions, and a connection pooler does not keep a session's locks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

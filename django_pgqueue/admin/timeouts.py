@@ -3,8 +3,6 @@
 `ReadOnlyAdmin.urls` wraps every view. The timeout is local to a transaction, so it is safe behind a connection pooler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta

@@ -3,8 +3,6 @@
 The settings for email are in `conf.email`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields

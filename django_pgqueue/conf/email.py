@@ -4,8 +4,6 @@ The `mail` package and the system checks call this module. In tests, a worker al
 to its child processes.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

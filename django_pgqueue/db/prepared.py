@@ -5,8 +5,6 @@ therefore prepared if its session allows that, and sent straight through libpq, 
 reset between jobs keeps the prepared statements. See `db.session_state`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Derive idempotency keys. External services store them, so a formula must never change."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import datetime
 

@@ -6,8 +6,6 @@ like a lease, and the worker loop replaces the placeholder together with its oth
 its time means that the result is lost. `db.sql` has the conditions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Poll a job's row at increasing intervals, for `JobResult.wait()` and `await_()`."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 

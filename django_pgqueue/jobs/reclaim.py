@@ -4,8 +4,6 @@ A reclaim increments the generation as a claim does. If the previous worker was 
 rejected from then on.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from datetime import timedelta

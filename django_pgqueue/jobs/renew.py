@@ -3,8 +3,6 @@
 A renewal is fenced like every other write: it matches only the generation that the worker has claimed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -15,8 +15,6 @@ left. A job with `max_attempts=1` still starts at most once, for three reasons:
 If a start hangs, the pool replaces the slot, and releases the job once that slot can no longer call its function.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..db.connections import borrow_connection

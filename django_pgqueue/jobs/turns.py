@@ -8,8 +8,6 @@ An old job can give its place to any number of newer ones, which would all overt
 therefore lets the next job in the queue go first instead, whatever its task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..constants import MAX_GENERATION

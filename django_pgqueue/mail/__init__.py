@@ -3,8 +3,6 @@
 Jobs store the paths of the tasks, so the tasks must stay in this module. A worker imports it for its first email job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta

@@ -3,8 +3,6 @@
 A server's reply or a backend's exception can quote the message, so only the worker's log gets its text.
 """
 
-from __future__ import annotations
-
 import smtplib
 from contextlib import suppress
 from email.utils import formataddr, getaddresses

@@ -4,8 +4,6 @@ A server's reply or a backend's exception can quote the message. The job's failu
 its description is built only from parts that cannot contain the message.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import smtplib

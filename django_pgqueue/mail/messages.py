@@ -4,8 +4,6 @@ The fields are stored instead of the rendered MIME message, because backends for
 outlive a deployment, so `decode_message()` must keep reading what earlier releases have stored.
 """
 
-from __future__ import annotations
-
 import email.policy
 import json
 import re

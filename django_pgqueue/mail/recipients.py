@@ -4,8 +4,6 @@ Each change is saved as a snapshot among the job's `once()` values, so it is fen
 transmission is recorded before it can reach anyone. After a crash or a timeout, it therefore counts as unconfirmed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

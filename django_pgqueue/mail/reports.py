@@ -3,8 +3,6 @@
 The email backend calls this. An error usually rolls that transaction back, and may be an outage of the database.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -7,8 +7,6 @@ The slots, a timer for each idle connection and the exit handler share `_idle`. 
 connection. There is no lock, because a job's timeout could leave it held.
 """
 
-from __future__ import annotations
-
 import atexit
 import smtplib
 import threading

@@ -4,8 +4,6 @@ The backend discards the replies for individual recipients, and does not tell wh
 server had the message. Wrapping the open connection's methods also works for a project's subclass of the backend.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import smtplib

@@ -10,8 +10,6 @@ by side during a deploy, and neither knows which is which. Two rules keep them f
   start later, they restore their version once the newer workers have gone.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

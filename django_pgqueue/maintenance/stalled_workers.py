@@ -13,8 +13,6 @@ Every worker runs `StalledWorkerTerminator` on its maintenance thread. It only r
 recovers the jobs, and fencing rejects whatever the stalled worker writes later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 

@@ -14,8 +14,6 @@ Each operation first finds job IDs without locks, because no index has the task.
 primary key, skips locked rows, and checks its conditions again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The time-limited status query and its options, shared by `pgqueue status` and `pgqueue health`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The `Dashboard` and `TaskStats` proxy models, which exist because the admin's menu can list only models."""
 
-from __future__ import annotations
-
 from django.utils.translation import gettext_lazy as _
 
 from .queue import Queue

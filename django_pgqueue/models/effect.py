@@ -1,7 +1,5 @@
 """The `Effect` model, which stores the results of `JobContext.once()`."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _

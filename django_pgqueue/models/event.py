@@ -1,7 +1,5 @@
 """The `Event` model, which records changes to jobs for the job history."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Case, Exists, OuterRef, Subquery, When
 from django.db.models.functions import Now

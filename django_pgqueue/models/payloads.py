@@ -1,7 +1,5 @@
 """The query expressions with which the admin and the commands read a payload that may be large or sensitive."""
 
-from __future__ import annotations
-
 from django.db.models import Case, Func, IntegerField, TextField, When
 from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual

@@ -1,7 +1,5 @@
 """The `Prerequisite` model, which stores the dependencies between the jobs of a workflow."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `Queue` model, which stores pauses and per-queue concurrency limits."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _

@@ -1,7 +1,5 @@
 """The `Rejection` model, which records rejected completions and other rejected writes."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _

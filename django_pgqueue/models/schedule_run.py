@@ -3,8 +3,6 @@
 Code that deletes jobs must copy their results to the runs, with `keep_run_results()` or `COPY_RUN_RESULTS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

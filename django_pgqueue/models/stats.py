@@ -1,7 +1,5 @@
 """Models for the per-minute job statistics that `monitoring.stats` writes and reads."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

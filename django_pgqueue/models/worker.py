@@ -1,7 +1,5 @@
 """The `Worker` model, which lists worker processes for monitoring and drain requests."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Value
 from django.db.models.functions import Now

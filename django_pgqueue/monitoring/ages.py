@@ -5,8 +5,6 @@ down every enqueue, so these queries read all the jobs in a state. If that takes
 ages are lower bounds. Workers never run these queries, and they take no row locks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta

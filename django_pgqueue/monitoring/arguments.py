@@ -4,8 +4,6 @@ The admin and `pgqueue jobs` both use this module. Filters are applied in Python
 arguments come from the task's signature, and because a filter must never match a redacted value.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

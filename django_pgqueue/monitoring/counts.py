@@ -4,8 +4,6 @@ A count by queue, task or limit key reads all the jobs in a state, and is exact.
 would hide the small groups behind it. Workers never run these queries.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Run a monitoring query on several databases concurrently, for the status commands and the metrics view."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ too, so that a fleet that was scaled to zero starts again. `MetricsView` exports
 `docs/generate.py` publishes the query for autoscalers that connect to PostgreSQL.
 """
 
-from __future__ import annotations
-
 from ..conf import are_schedules_enabled
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES

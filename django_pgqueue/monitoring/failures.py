@@ -1,7 +1,5 @@
 """Group recent failures by task and cause, for the overview and the admin."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Compare the queue's status with thresholds, and describe each problem for `monitoring.overview`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

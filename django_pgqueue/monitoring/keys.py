@@ -5,8 +5,6 @@ Stored keys never change. A key is shown only if visible values account for it. 
 again. It is salted with SECRET_KEY, so that nobody can test guesses against it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

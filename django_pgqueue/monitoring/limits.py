@@ -1,7 +1,5 @@
 """Query and describe concurrency and rate limits, for `operations` and the admin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta

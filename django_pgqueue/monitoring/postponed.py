@@ -1,7 +1,5 @@
 """Find the tasks whose jobs are postponed because workers have no matching task, for `monitoring.overview`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

@@ -4,8 +4,6 @@ Import this module only where metrics are served: `prometheus_client` is optiona
 load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import accumulate

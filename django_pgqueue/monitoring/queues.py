@@ -1,7 +1,5 @@
 """Query the settings and job counts of queues, for `operations` and the admin."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The result type and argument validation shared by the operations on jobs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

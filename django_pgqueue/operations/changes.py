@@ -4,8 +4,6 @@ The admin's own changes are in Django's log, whose entries need a user account. 
 only a name, so they add an `Event` that belongs to no job.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import Model, QuerySet, Value

@@ -7,8 +7,6 @@ A settling job decides whether a workflow's `on_failure` step is due. An operati
 leaves it out, unless it needs a retry. Deletion always reaches it, because it holds that step's arguments.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from graphlib import TopologicalSorter

@@ -3,8 +3,6 @@
 Worker rows are informational. Job ownership and recovery do not depend on them.
 """
 
-from __future__ import annotations
-
 from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 

@@ -1,7 +1,5 @@
 """Decide whether a workflow's `on_failure` step is due. The workflow's `settle` job calls this in its transaction."""
 
-from __future__ import annotations
-
 from django.utils.translation import gettext_noop
 
 from ..db.sql import fetch_all

@@ -1,7 +1,5 @@
 """Unblock or cancel the workflow jobs that wait for finished jobs. Workers and operations call this."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial

@@ -9,8 +9,6 @@ A cancellation cannot change the row of a job that is inside its own transaction
 cancellation find the new jobs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from datetime import timedelta

@@ -4,8 +4,6 @@ A blocked or scheduled job waits for other jobs while `awaits_prerequisites` is 
 remaining prerequisites, because every worker that finished one would contend for the same row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from graphlib import TopologicalSorter
 

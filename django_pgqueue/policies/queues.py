@@ -4,8 +4,6 @@ No job is claimed or reclaimed from a paused queue, but its running jobs finish.
 across all workers.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left, bisect_right
 from collections import deque

@@ -6,8 +6,6 @@ search behind that step. If a job there is unfinished, it becomes a further prer
 row is enough, because the search is repeated when that job finishes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from graphlib import TopologicalSorter
 

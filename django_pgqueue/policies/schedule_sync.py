@@ -4,8 +4,6 @@
 disturb a deploy. For that purpose, a schedule's *version* is a hash of its declaration, or empty if it is not declared.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

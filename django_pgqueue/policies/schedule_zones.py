@@ -4,8 +4,6 @@ An occurrence is a local time, so the schedule continues with the first local ti
 can put that occurrence in the past, and a move to the west can put earlier ones in the future again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 

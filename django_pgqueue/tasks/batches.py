@@ -3,8 +3,6 @@
 Workflows, email and some uses of `enqueue_many()` read all of their input before they insert the first job.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Explain a cron expression to a person: when it runs, or what is wrong with it. `tasks.schedules` calls this."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Store the options that `using()` sets for a single job in its payload, and read them back."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any

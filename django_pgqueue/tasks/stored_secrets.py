@@ -5,8 +5,6 @@ under "sensitive" and "secret_positions". This process's version of the task dec
 the argument is hidden too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from inspect import Parameter
 from typing import Any

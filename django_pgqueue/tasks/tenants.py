@@ -4,8 +4,6 @@ All tenants share the job table, but each has its own order 42. A key that is bu
 stored as "[schema] order-42". The backend adds the schema, and results and test helpers remove it.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from urllib.parse import quote

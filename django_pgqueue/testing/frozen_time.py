@@ -5,8 +5,6 @@ is enqueued, before any test helper is called, so importing this module adds an 
 The wrapper changes nothing unless the clock is mocked. Only the test helpers import this module.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 import sys

@@ -4,8 +4,6 @@ pytest loads the plugin wherever this package is installed, even without Django 
 must not import Django.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """`fire_schedule()`, which a project's tests call to enqueue the job of a schedule without a worker."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import cast
 from uuid import uuid4

@@ -14,8 +14,6 @@ therefore spaces out the claims of a worker that has *peers*, which are workers 
 The number of peers comes from the worker table. A wrong number can delay a claim by at most one poll interval.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """The worker thread that sends signals, so that a slow receiver cannot delay the loop or the heartbeat."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable, Sequence
 from functools import partial

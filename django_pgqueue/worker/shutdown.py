@@ -6,8 +6,6 @@ Any thread may request a stop, record a failure, and read `stopping`, `has_faile
 methods, and `request_while_idle()`, belong to the worker loop's thread.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

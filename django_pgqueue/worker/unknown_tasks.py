@@ -11,8 +11,6 @@ aside, each worker therefore brings one back from time to time, as a *probe*.
 before an idle worker exits. One lock protects all its state.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

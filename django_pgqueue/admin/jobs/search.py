@@ -6,8 +6,6 @@ Arguments are compared in Python, after redaction. Preselecting rows with LIKE w
 duration and extent of a search would then show whether the term is part of a redacted value.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The Django application configuration, which connects Celery to the queue."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from django.apps import AppConfig, apps

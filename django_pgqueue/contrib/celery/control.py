@@ -1,7 +1,5 @@
 """Answer Celery's remote control commands from the queue's tables, in the process that sends them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial, reduce

@@ -4,8 +4,6 @@ Celery's children run no `atexit` handlers, so a project's handler may delete so
 queue's children therefore run only the handlers that are registered after the fork, and the ones in this module.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import multiprocessing.util

@@ -5,8 +5,6 @@ and `celeryd_after_setup` have set up. With `--preload`, the queue's children do
 `_set_up_process()`. Without it, they are new interpreters, so every process sends those signals.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -3,8 +3,6 @@
 The message is not stored as a JSON object, because `jsonb` reorders keys and rejects some strings and numbers.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
 from contextlib import suppress

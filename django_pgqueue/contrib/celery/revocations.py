@@ -3,8 +3,6 @@
 Examples are a later step of a chain, a retry, and a job that a worker has claimed but not started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from hashlib import sha256

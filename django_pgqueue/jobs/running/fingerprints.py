@@ -4,8 +4,6 @@
 can pass gigabytes through `once()`, or change one dictionary for each call, so data is reduced to a digest at once.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import decimal
 import hashlib

@@ -6,8 +6,6 @@ while the limit is paused, or if it would time out before its turn. Otherwise, r
 rate repays it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

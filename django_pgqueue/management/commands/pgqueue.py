@@ -1,7 +1,5 @@
 """`manage.py pgqueue`: dispatch to one of the commands in `management.subcommands`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser, DjangoHelpFormatter

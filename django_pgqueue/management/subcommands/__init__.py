@@ -1,7 +1,5 @@
 """The subcommands of `manage.py pgqueue`. Each module defines an ordinary Django `Command` class."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from django.core.management.base import BaseCommand

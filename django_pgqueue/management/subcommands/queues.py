@@ -1,7 +1,5 @@
 """`manage.py pgqueue queues`: pause and resume queues, and resume limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

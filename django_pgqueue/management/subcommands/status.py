@@ -1,7 +1,5 @@
 """`manage.py pgqueue status`: show problems, queues, workers, failures and the oldest snapshot."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections import Counter

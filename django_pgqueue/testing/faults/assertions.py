@@ -4,8 +4,6 @@ The job runs without faults first, then again for each fault at each injection p
 the fault, its location, the difference in effects and a possible fix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An effect consists of the rows that a run inserted, changed or deleted, the emai
 test observes.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -11,8 +11,6 @@ They wrap the methods from outside, so that a library such as django-cacheops st
 A list belongs to the thread that is using its connection.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import wraps

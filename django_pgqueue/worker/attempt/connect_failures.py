@@ -8,8 +8,6 @@ A process's slots share one `ConnectFailures`, whose dictionary needs no lock. T
 child's failures on to the other children.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every job starts with the context that start-up has left. Python runs a module o
 the rounding of the first job that needs the module, and of no other.
 """
 
-from __future__ import annotations
-
 import decimal
 import sys
 from collections.abc import Iterator, Sequence

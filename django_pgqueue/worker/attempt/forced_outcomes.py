@@ -3,8 +3,6 @@
 The supervisor and the pools call this, also in the parent of the process that runs the task.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from ...conf import Options

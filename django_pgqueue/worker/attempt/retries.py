@@ -3,8 +3,6 @@
 A task's exception can run arbitrary code on any attribute access, so nothing here raises.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ...conf import Options

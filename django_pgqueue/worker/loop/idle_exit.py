@@ -1,7 +1,5 @@
 """Decide when a worker with `--batch` or `--max-idle` has run out of jobs. Only the worker loop uses this."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import timedelta

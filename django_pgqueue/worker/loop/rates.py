@@ -9,8 +9,6 @@ None of this decides whether a job may start: only `policies.limits` does. The s
 rollback may leave wrong until the limit's next check. Only the worker's main loop uses this module.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

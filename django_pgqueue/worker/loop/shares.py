@@ -5,8 +5,6 @@ free slot therefore goes to the queue that holds the fewest. No slot stays idle 
 Only the worker's main loop uses this module, and only while it has several queues and no `--strict-order`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

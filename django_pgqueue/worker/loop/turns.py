@@ -1,7 +1,5 @@
 """Decide which of a worker's claims let limit keys take turns. `jobs.turns` explains turns, which cost extra."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from random import Random

@@ -4,8 +4,6 @@ A forked child lacks its parent's threads, and shares its file descriptors with 
 one from which jobs could read each other's data, the children are spawned instead.
 """
 
-from __future__ import annotations
-
 import logging.handlers
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Enforce --max-memory for the thread pool, whose jobs use the memory of the worker's own process."""
 
-from __future__ import annotations
-
 import time
 
 from ...log import log_extra, logger

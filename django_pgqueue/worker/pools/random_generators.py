@@ -5,8 +5,6 @@ child therefore reseeds all the others. The project may rely on a generator's se
 generator, `runworker` spawns the children instead.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import sys

@@ -4,8 +4,6 @@ No job reads a reply from them, so they are no reason to spawn the children of a
 `fork_obstacles` calls this module. Such a channel is found by following references from a library's public objects.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Notice that a signal such as SIGSTOP has suspended a child, whose parent would otherwise renew its lease for ever."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ That code may open a port, for example for metrics, which the worker already has
 import, or skip the rest of a `worker_init` receiver. The child's server therefore gets a spare loopback port.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ exits beside a running job, or after `gc.freeze()`. The worker and its children 
 this module, which finds the files in the garbage collector's list and finishes them after the last `atexit` handler.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

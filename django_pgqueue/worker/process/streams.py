@@ -1,7 +1,5 @@
 """Set up the standard streams of a process that runs jobs, so that printing is prompt and cannot fail a job."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ from the standard library. The process reads a pipe on standard input, and exits
 worker exits.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal
