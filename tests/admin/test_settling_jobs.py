@@ -16,9 +16,10 @@ from django_pgqueue import operations
 from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.arguments import NameValueMatcher
+from django_pgqueue.testing import run_jobs
 from tests.admin.helpers import get_messages, get_page_text
 from tests.admin.paths import JOBS
-from tests.admin.test_workflow_actions import enqueue_half_finished, select_all, step, submit
+from tests.admin.test_workflow_actions import enqueue_half_finished, select_all, step, submit, undo
 from tests.support.commands import run_jobs_command
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -108,3 +109,11 @@ def test_admin_says_that_a_move_leaves_settling_jobs(superuser_client: Client) -
     assert TWO_STAY in get_page_text(page)
     assert submit(superuser_client, page, priority="5") == ["4 jobs were moved."]
     assert get_settling_priorities() == [0, 0]
+
+
+def test_page_of_an_on_failure_step_offers_no_cancellation(superuser_client: Client) -> None:
+    operations.cancel(enqueue_half_finished()[1])
+    run_jobs()
+    waiting = Job.objects.ready().get(task=undo.module_path)
+    buttons = superuser_client.get(f"{JOBS}{waiting.pk}/change/").context["job_actions"]
+    assert [button["name"] for button in buttons] == ["move"]

@@ -165,7 +165,9 @@ def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
     ]
 
 
-def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[actions.JobAction]:
+def get_available_job_actions(
+    job: Job, *, retry_refusal: object, undone_workflow: object
+) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:
@@ -175,7 +177,7 @@ def get_available_job_actions(job: Job, *, retry_refusal: object) -> list[action
     if job.state in WAITING_STATES:
         available.append(actions.MOVE)
     is_stopping = job.state == State.RUNNING and job.cancel_requested_at
-    if job.state in UNFINISHED_STATES and not is_stopping and job.task != SETTLE_TASK:
+    if job.state in UNFINISHED_STATES and not (is_stopping or undone_workflow) and job.task != SETTLE_TASK:
         available.append(actions.CANCEL)
     return available
 
