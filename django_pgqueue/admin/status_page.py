@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from django.contrib.admin.models import LogEntry
+from django.contrib.admin.models import ACTION_FLAG_CHOICES, ADDITION, DELETION, LogEntry
 from django.contrib.admin.utils import quote, unquote
 from django.contrib.contenttypes.models import ContentType
 from django.core.exceptions import PermissionDenied
@@ -93,6 +93,18 @@ class StatusPageAdmin(ReadOnlyAdmin):
             message = f"{message} [{alias}]"
         return super().log_change(request, obj, message) if message else None
 
+    def log_addition(self, request: HttpRequest, obj: Any, message: Any) -> Any:
+        """Name the database in the entry, as for a change."""
+        alias = get_page_database(request)
+        return super().log_addition(request, obj, _describe_action(ADDITION, alias) if alias else message)
+
+    def log_deletions(self, request: HttpRequest, queryset: Any) -> Any:
+        """Name the database in each entry, as for a change."""
+        if not (alias := get_page_database(request)):
+            return super().log_deletions(request, queryset)
+        user_id: Any = request.user.pk
+        return LogEntry.objects.log_actions(user_id, queryset, DELETION, _describe_action(DELETION, alias))
+
     def save_submitted_form(self, request: HttpRequest, obj: Any) -> HttpResponse | None:
         """Save the edits in the form that a button has sent. Return the page with its errors if they are invalid."""
         if not any(name.startswith("initial-") for name in request.POST):
@@ -179,3 +191,7 @@ class StatusPageAdmin(ReadOnlyAdmin):
             page = self.build_status_page(request, obj)
             context.update(status_page=page, title=page.title, subtitle=None)
         return super().render_change_form(request, context, *args, **kwargs)
+
+
+def _describe_action(flag: int, alias: str) -> str:
+    return f"{dict(ACTION_FLAG_CHOICES)[flag]} [{alias}]"

@@ -13,10 +13,10 @@ from django.test import Client
 
 from django_pgqueue import operations
 from django_pgqueue.admin import LimitAdmin, WorkerAdmin, status_page
-from django_pgqueue.models import Event, LimitState, Worker
+from django_pgqueue.models import Event, LimitState, Schedule, Worker
 from tests.admin.helpers import Staff
 from tests.admin.paths import QUEUES, SCHEDULES
-from tests.admin.schedules import create_schedule
+from tests.admin.schedules import build_form_data, create_schedule
 from tests.admin.test_history import save
 from tests.admin.test_limits import LIMITS
 
@@ -167,3 +167,23 @@ def test_enabling_and_disabling_a_schedule_is_recorded(superuser_client: Client)
     rows = [("bob", "nightly", "Enabled"), ("anna", "nightly", "Disabled")]
     for path in ("", f"{schedule.pk}/"):
         assert get_rows(superuser_client, f"{SCHEDULES}{path}history/") == rows
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_added_and_deleted_schedule_is_listed_only_for_its_database(
+    superuser_client: Client, settings
+) -> None:
+    backend = "django_pgqueue.backend.PgQueueBackend"
+    settings.TASKS = {
+        alias: {"BACKEND": backend, "OPTIONS": {"DATABASE": alias}} for alias in ("default", "other")
+    }
+    url = f"{SCHEDULES}add/?database=default"
+    values = {"name": "weekly", "task": "testproject.lab.tasks.plain", "rule": "0 9 * * 1"}
+    superuser_client.post(url, build_form_data(superuser_client, url, **values))
+    pk = Schedule.objects.using("default").get().pk
+    Schedule.objects.using("other").create(pk=pk, **values | {"name": "nightly"})
+    superuser_client.post(f"{SCHEDULES}{pk}/delete/?database=default", {"post": "yes"})
+    assert get_rows(superuser_client, f"{SCHEDULES}{pk}/history/?database=other") == []
+    rows = [("admin", "weekly", "Deletion [default]"), ("admin", "weekly", "Addition [default]")]
+    assert get_rows(superuser_client, f"{SCHEDULES}history/?database=default") == rows
