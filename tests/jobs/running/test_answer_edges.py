@@ -7,6 +7,7 @@ import pytest
 from django.contrib.auth.models import Group
 
 from django_pgqueue import InvalidPayload, send_answer, task
+from django_pgqueue.exceptions import AnswerTimeout, JobSuspended, unwrap_control_exception
 from django_pgqueue.models import Event, Failure
 from django_pgqueue.testing import assert_idempotent, run_jobs
 
@@ -111,3 +112,9 @@ def test_timeout_beside_another_wait_is_not_retried(days) -> None:
     ask_in_group.enqueue(days)
     run_jobs(until_idle=True, at=2 * DAY)
     assert "AnswerTimeout" in Failure.objects.get().traceback
+
+
+def test_timeout_beside_a_nested_group_of_waits_decides_the_outcome() -> None:
+    waits, timeout = BaseExceptionGroup("Inner", [JobSuspended(DAY)]), AnswerTimeout()
+    assert unwrap_control_exception(BaseExceptionGroup("Outer", [waits, timeout])) is timeout
+    assert unwrap_control_exception(BaseExceptionGroup("Outer", [waits])).delay == DAY
