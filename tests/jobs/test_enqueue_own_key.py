@@ -62,10 +62,11 @@ ENQUEUED = {
     "other key": lambda context, how: crawl.enqueue_many([("other", 2), ("other", 3)]),
 }
 pages: list[int] = []
+UNSET = object()  # A default that is not data.
 
 
 @task(unique_key="crawl-{how}", takes_context=True)
-def crawl(context: JobContext, how: str, page: int = 1, fields: Any = ("id",)) -> None:
+def crawl(context: JobContext, how: str, page: int = 1, fields: Any = ("id",), since: Any = UNSET) -> None:
     pages.append(page)
     if page == 1:
         (REFUSED | ABSORBED | ENQUEUED)[how](context, how)

@@ -17,7 +17,7 @@ from ...jobs.amend import pass_on_saved_work
 from ...jobs.enqueue import enqueue
 from ...jobs.enqueue_request import EnqueueRequest
 from ...jobs.idempotency import inherit_job_key
-from ...jobs.running.fingerprints import take_fingerprint
+from ...jobs.running.fingerprints import omit_shared_defaults, take_fingerprint
 from . import internals
 from .arguments import bind_arguments
 from .conf import get_backend
@@ -51,6 +51,7 @@ def _is_unchanged_retry(request: EnqueueRequest, attempt: CeleryAttempt) -> bool
         with suppress_errors(Exception):  # A message that cannot be read fails its own job.
             # Compare the stored arguments of the job and of its retry, because the task may have mutated its own.
             old, new = (_load_arguments(each.payload, attempt.celery_task) for each in (lease, request))
+            old, new = omit_shared_defaults(old, new)
             if (fingerprint := take_fingerprint(old)) is not None:
                 return fingerprint == take_fingerprint(new)
             return pickle.dumps(old) == pickle.dumps(new) or old == new  # Only pickle can send other objects.

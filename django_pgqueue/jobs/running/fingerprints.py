@@ -64,6 +64,14 @@ def are_equal(first: object, second: object) -> bool:
     return (fingerprint := take_fingerprint(first)) is not None and fingerprint == take_fingerprint(second)
 
 
+def omit_shared_defaults(first: Any, second: Any) -> tuple[Any, Any]:
+    """Remove the parameters that two bound calls of a function leave at their default, which can be any object."""
+    if not (isinstance(first, dict) and isinstance(second, dict)):  # The call does not fit the signature.
+        return first, second
+    names = [name for name in first if first[name] is not second[name]]
+    return [first[name] for name in names], [second[name] for name in names]
+
+
 class _NotComparable(Exception):
     """A value contains an object, such as a client or a closure, that can change without any visible sign."""
 

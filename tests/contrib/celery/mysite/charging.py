@@ -40,7 +40,7 @@ class RetryAfterFailure(Task):
 
 
 @shared_task(name="manual", bind=True, base=RetryAfterFailure)
-def manual(self, key, how, orders, page=1):
+def manual(self, key, how, orders, page=1, sort_key=lambda order: order):  # Pickle refuses this default.
     charge(key)
     if self.request.retries or len(orders) < 2:
         return
