@@ -22,6 +22,7 @@ from uuid import UUID
 
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db.models import Model
+from django.tasks import Task
 from django.utils.duration import duration_iso_string
 from django.utils.functional import Promise
 
@@ -50,8 +51,8 @@ _FORMATS: tuple[tuple[str, Any, Callable[[Any], str | bytes]], ...] = (
 def take_fingerprint(value: object) -> bytes | None:
     """Return a digest that is the same for equal values in every process, or None if `value` cannot be compared.
 
-    Data, saved model instances, top-level functions and classes, and the methods of all these can be compared. A model
-    instance counts as its primary key.
+    Data, saved model instances, top-level functions and classes, and the methods of models, tasks and classes can be
+    compared. A model instance counts as its primary key.
     """
     try:
         return _Reader().read(value, 0)
@@ -118,7 +119,8 @@ class _Reader:
                 if each.compare
             }
             return _hash("dataclass", read([kind.__qualname__, fields]))
-        if kind is MethodType:
+        # Any other object can hold all the data of a loop, and its method may change it.
+        if kind is MethodType and issubclass(type(value.__self__), Model | Task | type):
             return _hash("method", read([value.__func__, value.__self__]))
         if kind is partial:
             return _hash("partial", read([value.func, value.args, value.keywords]))

@@ -83,7 +83,6 @@ def test_equal_values_have_equal_fingerprints(first, second):
         (load_group(1), load_group(2)),
         (load_group, make_cycle),
         (load_group(1).save, load_group(1).delete),
-        (Address("Rome").format, Address("Oslo").format),
         (partial(str, 1), partial(str, 2)),
     ],
 )
@@ -96,6 +95,16 @@ def test_other_objects_have_no_fingerprint_and_are_not_evaluated():
     for each in [*objects, lambda: None, decorate(load_group), [].append]:
         assert take_fingerprint({"argument": [each]}) is None
         assert not are_equal(each, each)
+
+
+def test_method_does_not_read_its_object():
+    """A loop that passes `importer.send` to `once()` would read all of the importer's rows for each row."""
+
+    class Rows(list):
+        def __iter__(self):
+            pytest.fail("The rows were read.")
+
+    assert take_fingerprint(Address(Rows()).format) is None
 
 
 def test_stored_format_of_digest():
