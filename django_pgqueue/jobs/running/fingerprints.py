@@ -126,7 +126,10 @@ class _Reader:
             return _hash("partial", read([value.func, value.args, value.keywords]))
         if kind is SyncToAsync or kind is AsyncToSync:
             return read(value.func if kind is SyncToAsync else value.awaitable)
-        if issubclass(kind, FunctionType | BuiltinFunctionType | type) and _is_top_level(value):
+        is_wrapper = type(getattr_static(value, "__qualname__", None)) is str  # As `@cache` returns.
+        if (is_wrapper or issubclass(kind, FunctionType | BuiltinFunctionType | type)) and _is_top_level(
+            value
+        ):
             return _hash("function", read([value.__module__, value.__qualname__]))
         raise _NotComparable
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
 from fractions import Fraction
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from uuid import UUID
 
 import pytest
@@ -32,6 +32,10 @@ class Client:
 
 @task
 def send(): ...
+
+
+@cache
+def get_rate(): ...
 
 
 def load_group(pk):
@@ -62,6 +66,7 @@ def decorate(function):
         (sync_to_async(load_group), load_group),
         (send.enqueue, send.enqueue),
         (len, len),
+        (get_rate, get_rate),
         (partial(str, 1), partial(str, 1)),
         (make_cycle(), make_cycle()),
     ],
