@@ -1,7 +1,8 @@
 """Template tags and filters for the queue's admin pages.
 
 Django imports this module in every project that renders a template. Importing the `admin` package requires
-`django.contrib.admin` and registers the queue's models, so each function imports it only when it is called.
+`django.contrib.admin` and registers the queue's models, so each function imports it only when it is called. A lazy
+import would not do, because freezegun reads every name of every module.
 """
 
 from datetime import datetime, timedelta
@@ -12,11 +13,6 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 
 from ..formatting import format_duration, format_estimate, format_factor, format_percentage
-lazy from ..admin import display
-lazy from ..admin.dashboard import build_dashboard_context
-lazy from ..admin.databases import select_page_database
-lazy from ..admin.display import render_link
-lazy from ..admin.navigation import build_database_links, build_navigation_links
 lazy from ..monitoring.history import JobHistoryMessageValue
 
 register = template.Library()
@@ -25,18 +21,24 @@ register = template.Library()
 @register.filter
 def link(url: str, text: object) -> str:
     """Render `text` as a link to `url`, or as escaped text if `url` is empty."""
+    from ..admin.display import render_link
+
     return render_link(url, text)
 
 
 @register.filter
 def break_at_dots(text: object) -> str:
     """Escape `text`, and let the browser wrap the dotted paths in it after a dot."""
+    from ..admin import display
+
     return display.break_at_dots(text)
 
 
 @register.filter
 def render_job_history_message(message: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML."""
+    from ..admin import display
+
     return display.render_job_history_message(message)
 
 
@@ -57,12 +59,17 @@ def media_with_nonce(context: template.Context, media: Any) -> Any:
 @register.simple_tag
 def queue_dashboard(request: HttpRequest) -> dict[str, Any]:
     """Return the data for the admin's queue dashboard, limited to what the user may view."""
+    from ..admin.dashboard import build_dashboard_context
+
     return build_dashboard_context(request)
 
 
 @register.inclusion_tag("admin/django_pgqueue/navigation.html", takes_context=True)
 def queue_navigation(context: template.RequestContext) -> dict[str, Any]:
     """Render the navigation bar that links the queue's admin pages, except in a popup window."""
+    from ..admin.databases import select_page_database
+    from ..admin.navigation import build_database_links, build_navigation_links
+
     if context.get("is_popup"):
         return {}
     database = select_page_database(context.request)
