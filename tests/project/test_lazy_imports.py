@@ -27,3 +27,15 @@ with freezegun.freeze_time():
     print("django.contrib.admin" in sys.modules)
 """
     assert run_python(SET_UP_WITHOUT_ADMIN + code) == "False"
+
+
+@pytest.mark.parametrize("name", ["asend_answer", "testing.arun_jobs"])
+def test_patch_of_an_unused_async_function_can_be_awaited(name: str) -> None:
+    code = f"""
+import asyncio, django_pgqueue
+from unittest import mock
+with mock.patch("django_pgqueue.{name}", return_value=1):
+    print(asyncio.run(django_pgqueue.{name}()))
+print(django_pgqueue.{name}.__name__)
+"""
+    assert run_python(SET_UP_WITHOUT_ADMIN + code).split() == ["1", name.rpartition(".")[2]]
