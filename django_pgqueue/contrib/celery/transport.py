@@ -3,7 +3,7 @@
 Task messages become jobs, and remote control commands are answered from the queue's tables. Only `runworker` receives
 tasks, so nothing can consume them through the transport.
 
-The `celery` command imports this module before Django is set up, so modules that use models are imported in methods.
+The `celery` command imports this module before Django is set up, so modules that use models are imported lazily.
 """
 
 from collections import defaultdict, deque
