@@ -39,3 +39,13 @@ with mock.patch("django_pgqueue.{name}", return_value=1):
 print(django_pgqueue.{name}.__name__)
 """
     assert run_python(SET_UP_WITHOUT_ADMIN + code).split() == ["1", name.rpartition(".")[2]]
+
+
+def test_freezegun_works_in_a_project_without_a_default_backend() -> None:
+    code = """
+import freezegun, django_pgqueue.backend
+with freezegun.freeze_time():
+    print("frozen")
+"""
+    set_up = SET_UP_WITHOUT_ADMIN.replace("    TEMPLATES=", "    TASKS={},\n    TEMPLATES=")
+    assert run_python(set_up + code) == "frozen"
