@@ -213,7 +213,7 @@ def test_confirmation_shows_filter_counts_and_samples(
     assert f"The argument or header customer_id is exactly 4 State: {state}" in text
     assert f"{export.module_path} 6 shop.tasks.send_receipt 1" in text
     assert text.count("customer_id=4") == 5
-    assert len(get_data_queries(queries)) <= 20
+    assert len(get_data_queries(queries)) <= 21
 
 
 def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(

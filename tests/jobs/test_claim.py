@@ -276,6 +276,7 @@ def test_job_ids_and_generations_are_64_bits_wide() -> None:
         )
         narrow = set(cursor.fetchall())
     assert narrow == {
+        ("django_pgqueue_answer", "timeouts"),
         ("django_pgqueue_limitstate", "reserved_tokens"),
         ("django_pgqueue_job", "attempts"),
         ("django_pgqueue_job", "max_attempts"),

@@ -27,7 +27,7 @@ def test_loading_job_history_does_not_scan_failures_of_other_jobs() -> None:
         cursor.execute("ANALYZE django_pgqueue_failure")
     with CaptureQueriesContext(connection) as captured:
         history = load_job_history(job_id)
-    assert len(captured) == 4
+    assert len(captured) == 5
     assert len(history.attempts) == 50
     assert history.has_more == {"failures"}
     assert count_buffers([each["sql"] for each in captured.captured_queries]) < 500

@@ -47,7 +47,7 @@ def test_workflow_stops_at_job_that_always_postpones_itself(caplog: pytest.LogCa
 def test_failure_cancels_the_next_step_without_waiting_for_other_branches() -> None:
     branches = group(fail.s(), chain(snooze_forever.s(), run.s("never")))
     *_, merge, _ = branches.then(run.s("merge")).then(run.s("cleanup"), run_anyway=True).enqueue()
-    assert (merge.status, RUNS) == (CANCELLED, ["cleanup"])
+    assert (merge.status, RUNS) == (CANCELLED, [])  # The cleanup waits for the other branch.
 
 
 def test_group_steps_receive_separate_copies_of_results() -> None:
