@@ -20,7 +20,7 @@ from .db.routing import get_queue_database, iter_queue_databases
 from .monitoring.databases import query_databases
 from .monitoring.demand import fetch_worker_demand_by_queue
 from .monitoring.overview import Overview, overview
-lazy from .monitoring.prometheus import MultiDatabaseMetrics, QueueMetrics, render_metrics
+lazy from .monitoring.exporters.prometheus import MultiDatabaseMetrics, QueueMetrics, render_metrics
 
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 PERMISSION = "django_pgqueue.view_job"

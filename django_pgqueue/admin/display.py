@@ -31,8 +31,8 @@ from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
 from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration, format_number
 from ..jobs.progress import get_job_progress
 from ..models import Failure, Job, Rejection, Schedule
-from ..monitoring import history
-from ..monitoring.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
+from ..monitoring.job_story import history
+from ..monitoring.job_story.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
 from .databases import DATABASE_PARAM, get_page_database
 
 if TYPE_CHECKING:

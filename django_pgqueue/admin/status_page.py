@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 
 from ..constants import parse_row_id
 from ..db.routing import get_queue_database, iter_queue_databases
-from ..monitoring.history import format_timestamp
+from ..monitoring.job_story.history import format_timestamp
 from ..operations.changes import select_changes
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin

@@ -1,1 +1,1 @@
-"""Statistics, status, health, metrics, tracing and job history, for the admin, commands and workers."""
+"""The health and statistics of the whole queue. `job_story` describes one job, and `exporters` serve other systems."""

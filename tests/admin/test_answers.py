@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue import send_answer, task
 from django_pgqueue.admin.jobs.model_admin import JobAdmin
 from django_pgqueue.models import Answer
-from django_pgqueue.monitoring.history import format_timestamp
+from django_pgqueue.monitoring.job_story.history import format_timestamp
 from django_pgqueue.testing import run_jobs
 from tests.admin.paths import JOBS
 from tests.support.commands import run_jobs_command

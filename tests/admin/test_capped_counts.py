@@ -15,7 +15,7 @@ from django.test import Client
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, LimitState, Rejection, Worker
 from django_pgqueue.monitoring import counts
-from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from django_pgqueue.monitoring.exporters.prometheus import QueueMetrics, render_metrics
 from tests.admin.helpers import get_page_text
 
 pytestmark = pytest.mark.django_db

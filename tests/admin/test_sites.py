@@ -21,7 +21,7 @@ from django_pgqueue.models import (
     TaskStats,
     Worker,
 )
-from django_pgqueue.monitoring import history
+from django_pgqueue.monitoring.job_story import history
 
 MakeJob = Callable[..., Job]
 ALL_MODELS = [Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]

@@ -14,7 +14,7 @@ from django_pgqueue import chain, group, operations, task
 from django_pgqueue.admin.jobs import workflows as admin_workflows
 from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring import workflows
+from django_pgqueue.monitoring.job_story import workflows
 from django_pgqueue.testing import run_jobs
 from tests.admin.helpers import Staff, capture_queries, get_page_html, get_page_text
 from tests.admin.paths import JOBS

@@ -14,7 +14,7 @@ from django_pgqueue import JobContext, chain, get_workflow, group, operations, t
 from django_pgqueue.maintenance.prune import JobPruner, RetentionRule, count_prunable_jobs
 from django_pgqueue.models import Job, Prerequisite
 from django_pgqueue.models.prerequisite import RETURNED_BY_POSITION
-from django_pgqueue.monitoring.workflows import find_compensation
+from django_pgqueue.monitoring.job_story.workflows import find_compensation
 from django_pgqueue.testing import run_jobs
 from testproject.lab.waiting import until
 from tests.maintenance.test_prune import delete_blocking_trigger, upload  # noqa: F401

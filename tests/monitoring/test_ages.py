@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring import ages
-from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from django_pgqueue.monitoring.exporters.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.monitoring.workers import fetch_workers, is_any_job_owned_by_dead_worker
 
 from .overview import TIME_OUT, add_job, add_worker, problem_kinds

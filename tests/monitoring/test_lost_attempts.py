@@ -7,7 +7,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations, task
 from django_pgqueue.models import Job, JobStats
-from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from django_pgqueue.monitoring.exporters.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.monitoring.stats import fetch_job_stats_time_series
 from django_pgqueue.monitoring.tasks import fetch_task_time_series, summarize_tasks
 from tests.support.jobs import claim_one

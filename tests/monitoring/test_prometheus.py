@@ -18,14 +18,14 @@ from django_pgqueue.constants import Verdict
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring import prometheus
-from django_pgqueue.monitoring.overview import overview
-from django_pgqueue.monitoring.prometheus import (
+from django_pgqueue.monitoring.exporters import prometheus
+from django_pgqueue.monitoring.exporters.prometheus import (
     MultiDatabaseMetrics,
     QueueMetrics,
     WorkerMetrics,
     render_metrics,
 )
+from django_pgqueue.monitoring.overview import overview
 from django_pgqueue.monitoring.stats import MAX_TRACKED_ATTEMPTS, StatsCollector
 from testproject import consumer
 from tests.worker.factories import make_lease_for_queue

@@ -16,7 +16,7 @@ from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.progress import Progress, save_progress
 from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
-from django_pgqueue.monitoring.prometheus import QueueMetrics, render_metrics
+from django_pgqueue.monitoring.exporters.prometheus import QueueMetrics, render_metrics
 from django_pgqueue.policies.limits import unblock_jobs
 from tests.monitoring.overview import add_worker, problem_kinds
 from tests.monitoring.test_unused_rates import stage_unused_rate

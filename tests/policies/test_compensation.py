@@ -17,7 +17,7 @@ from django.tasks.exceptions import InvalidTask
 from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
 from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job, Prerequisite
-from django_pgqueue.monitoring.workflows import get_workflow_progress
+from django_pgqueue.monitoring.job_story.workflows import get_workflow_progress
 from django_pgqueue.policies.compensation import REFUSE_RETRIES
 from django_pgqueue.testing import run_jobs
 from tests.admin.helpers import get_page_text

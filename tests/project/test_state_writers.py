@@ -21,7 +21,7 @@ CORE = ("jobs/", "policies/", "maintenance/", "operations/transitions.py")
 # This module has no statements of its own. It has regular expressions that recognize those of the core.
 PATTERNS_ONLY = "testing/frozen_time.py"
 # This module assigns the `state` of NumPy's generators, and has no access to jobs.
-OTHER_STATE = "worker/pools/random_generators.py"
+OTHER_STATE = "worker/pools/forking/random_generators.py"
 
 NEW_ROWS = re.compile(r"\b(?:INSERT INTO|COPY) \"?django_pgqueue_job\b")
 CHANGED_ROWS = re.compile(

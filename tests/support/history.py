@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from django_pgqueue.monitoring.explain import JobHistory, get_job_history
-from django_pgqueue.monitoring.history import fetch_job_with_history_fields
+from django_pgqueue.monitoring.job_story.explain import JobHistory, get_job_history
+from django_pgqueue.monitoring.job_story.history import fetch_job_with_history_fields
 
 
 def load_job_history(

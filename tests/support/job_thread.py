@@ -10,7 +10,7 @@ from typing import Any
 from django.db import connections
 
 from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
-from django_pgqueue.worker.attempt.connections import ConnectionCleaner
+from django_pgqueue.worker.isolation.connections import ConnectionCleaner
 
 
 def run_on_job_thread(*jobs: Callable[[], Any], reuse: bool = True) -> list[Any]:

@@ -32,18 +32,23 @@ from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
-from ...monitoring.answers import fetch_shown_answers
 from ...monitoring.arguments import JobValueReader
-from ...monitoring.explain import JobHistory, PrerequisiteOrDependentList, get_dependents, get_job_history
-from ...monitoring.history import (
+from ...monitoring.job_story.answers import fetch_shown_answers
+from ...monitoring.job_story.explain import (
+    JobHistory,
+    PrerequisiteOrDependentList,
+    get_dependents,
+    get_job_history,
+)
+from ...monitoring.job_story.history import (
     MAX_HISTORY_ROWS,
     AttemptRecord,
     AttemptStatus,
     fetch_job_with_history_fields,
     format_timestamp,
 )
+from ...monitoring.job_story.workflows import StageProgress, get_workflow_progress
 from ...monitoring.keys import mask_job_keys
-from ...monitoring.workflows import StageProgress, get_workflow_progress
 from ...redaction import redact_secrets
 from .. import display
 from ..arguments import JsonTextIfShort, format_value

@@ -19,10 +19,10 @@ from ...db.sql import select_ids
 from ...formatting import format_number
 from ...models import Job
 from ...models.querysets import JobQuerySet
-from ...monitoring import workflows
 from ...monitoring.counts import MAX_COUNT, CappedCount, count_jobs_by_state
-from ...monitoring.explain import JobHistory
-from ...monitoring.workflows import Compensation, CompensationState, WorkflowSummary
+from ...monitoring.job_story import workflows
+from ...monitoring.job_story.explain import JobHistory
+from ...monitoring.job_story.workflows import Compensation, CompensationState, WorkflowSummary
 from ...operations.workflows import cancel_workflow_in_batches
 from .. import display
 from ..confirmation import is_action_confirmed

@@ -9,7 +9,7 @@ from django.test import Client
 from django_pgqueue.admin.jobs.workflows import TABS, WORKFLOWS_PER_PAGE
 from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.monitoring.counts import MAX_COUNT
-from django_pgqueue.monitoring.workflows import MAX_SUMMARIZED_JOBS
+from django_pgqueue.monitoring.job_story.workflows import MAX_SUMMARIZED_JOBS
 from tests.integration.plans.explain import explain_all
 
 # The oldest workflow still waits, and the next has failed. A lone job has the size 1.

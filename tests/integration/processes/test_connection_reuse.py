@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.worker.attempt.connections import PING_AFTER_SECONDS
+from django_pgqueue.worker.isolation.connections import PING_AFTER_SECONDS
 from testproject.lab.proxy import Proxy
 from tests.integration.processes import cleanup_tasks
 from tests.integration.processes.workers import start_proxied_worker

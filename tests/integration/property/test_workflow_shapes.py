@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from django_pgqueue import JobContext, group, task
 from django_pgqueue.models import Prerequisite
-from django_pgqueue.monitoring import workflows
+from django_pgqueue.monitoring.job_story import workflows
 from django_pgqueue.tasks.workflows import Part, Step, Workflow
 from django_pgqueue.testing import run_jobs
 from tests.integration.property.workflow_invariants import build_workflows

@@ -3,7 +3,7 @@
 from opentelemetry import trace
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
-from django_pgqueue.monitoring.tracing import PgQueueInstrumentor
+from django_pgqueue.monitoring.exporters.tracing import PgQueueInstrumentor
 
 from .notes import note
 

@@ -14,8 +14,8 @@ from pathlib import PurePath
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ...conf import get_project_module_names
-from ..process.open_files import find_instances
+from ....conf import get_project_module_names
+from ...process.open_files import find_instances
 
 _CONTAINERS = (
     dict,

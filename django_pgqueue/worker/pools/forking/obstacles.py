@@ -18,12 +18,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..options import Address
-from ..process.open_files import find_compressed_files, get_all_objects
-from ..process.telemetry import flush_log_records, flush_spans
-from ..service import run_in_threads
+from ...options import Address
+from ...process.open_files import find_compressed_files, get_all_objects
+from ...process.telemetry import flush_log_records, flush_spans
+from ...service import run_in_threads
+from ..taken_ports import LOOPBACK_HOSTS
 from .reporting_channels import ReportingChannels, disconnect_reporting_clients
-from .taken_ports import LOOPBACK_HOSTS
 
 with suppress(ImportError):  # Windows has no such module.
     import fcntl

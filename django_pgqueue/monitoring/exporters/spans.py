@@ -10,14 +10,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..compat import Task
-from ..constants import SHOWN_AS_RETRIED, State
-from ..current_job import reraise_interruption
-from ..db.errors import first_line_of_error
-from ..exceptions import InvalidPayload, JobTimeout, LeaseLost, Retry, Snooze, unwrap_control_exception
-from ..log import log_extra, logger
-from ..serialization import decode_headers, encode_headers
-from ..tasks.middleware import EnqueueCall, Middleware, RunningAttempt
+from ...compat import Task
+from ...constants import SHOWN_AS_RETRIED, State
+from ...current_job import reraise_interruption
+from ...db.errors import first_line_of_error
+from ...exceptions import InvalidPayload, JobTimeout, LeaseLost, Retry, Snooze, unwrap_control_exception
+from ...log import log_extra, logger
+from ...serialization import decode_headers, encode_headers
+from ...tasks.middleware import EnqueueCall, Middleware, RunningAttempt
 
 try:
     from opentelemetry import context, trace
@@ -30,7 +30,7 @@ else:
     _W3C = TraceContextTextMapPropagator()
 
 if TYPE_CHECKING:
-    from ..jobs.lease import Lease
+    from ...jobs.lease import Lease
 
 
 class TracingMiddleware(Middleware):

@@ -8,7 +8,11 @@ from typing import Any
 
 import pytest
 
-from django_pgqueue.worker.pools.random_generators import describe_project_generator, find_generators, reseed
+from django_pgqueue.worker.pools.forking.random_generators import (
+    describe_project_generator,
+    find_generators,
+    reseed,
+)
 
 pytestmark = pytest.mark.compat
 

@@ -13,12 +13,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from ..constants import JobWriteKind, Verdict
-from ..jobs.rejections import REJECTION_COUNTER
-from .demand import ANY_QUEUE
-from .health import NO_WORKER, PROBLEM_TITLES, QueueHealth, QueueOverview, Severity
-from .overview import Overview
-from .stats import (
+from ...constants import JobWriteKind, Verdict
+from ...jobs.rejections import REJECTION_COUNTER
+from ..demand import ANY_QUEUE
+from ..health import NO_WORKER, PROBLEM_TITLES, QueueHealth, QueueOverview, Severity
+from ..overview import Overview
+from ..stats import (
     DURATION_BOUNDS,
     MAX_TRACKED_ATTEMPTS,
     OVERFLOW_KEY,

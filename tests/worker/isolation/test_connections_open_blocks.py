@@ -17,7 +17,7 @@ from django.db import connection, connections, transaction
 
 from django_pgqueue import task
 from django_pgqueue.models import Job
-from django_pgqueue.worker.attempt.atomic_blocks import has_any_open_block
+from django_pgqueue.worker.isolation.atomic_blocks import has_any_open_block
 from testproject.shop.models import Order
 from tests.support.job_thread import run_on_job_thread
 from tests.worker.batches import run_worker

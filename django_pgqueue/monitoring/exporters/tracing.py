@@ -11,7 +11,7 @@ from typing import Any
 lazy from opentelemetry.instrumentation.utils import suppress_instrumentation
 lazy from opentelemetry.trace import TracerProvider
 
-from ..tasks.middleware import process_middleware
+from ...tasks.middleware import process_middleware
 lazy from .spans import TracingMiddleware
 
 _installed: TracingMiddleware | None = None

@@ -13,7 +13,7 @@ from django.tasks import TaskResultStatus
 
 from django_pgqueue import Backoff, JobContext, task
 from django_pgqueue.db.sessions import ConnectionTracker
-from django_pgqueue.worker.attempt.connections import ConnectionCleaner
+from django_pgqueue.worker.isolation.connections import ConnectionCleaner
 from testproject.shop.models import Order
 from tests.worker.batches import run_worker
 

@@ -24,8 +24,8 @@ from django_pgqueue.db.connections import borrow_connection, use_dedicated_conne
 from django_pgqueue.db.driver import execute_raw
 from django_pgqueue.db.notify import notify_cancellation
 from django_pgqueue.db.session_state import Session, SessionLost, get_session
-from django_pgqueue.worker.attempt import connections as slot_connections
 from django_pgqueue.worker.attempt.connect_failures import _try_to_connect
+from django_pgqueue.worker.isolation import connections as slot_connections
 from testproject.shop.models import Order
 from tests.support.job_thread import run_on_job_thread
 
@@ -587,7 +587,7 @@ def test_reset_is_one_message_and_skips_an_unchanged_persistent_session(
 ) -> None:
     """Query messages are counted in the libpq trace."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
-    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.PING_AFTER_SECONDS", 600)
+    monkeypatch.setattr("django_pgqueue.worker.isolation.connections.PING_AFTER_SECONDS", 600)
     with (tmp_path / "trace").open("w+b") as trace:
 
         def count_trips() -> int:
@@ -752,7 +752,7 @@ def test_read_only_connection_is_reused_only_if_it_may_be_to_a_replica(
 def test_read_only_connections_are_replaced_sooner_than_writable_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.READ_ONLY_MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr("django_pgqueue.worker.isolation.connections.READ_ONLY_MAX_AGE_SECONDS", 0)
     assert count_sessions_of_two_jobs("other") == 1
     with mock.patch.dict(connections.settings["other"]["OPTIONS"], options=READ_ONLY):
         assert count_sessions_of_two_jobs("other") == 2
@@ -775,7 +775,7 @@ def test_oldest_idle_connection_is_closed_when_too_many_are_idle(monkeypatch: py
         opened.append(connections[alias].connection)
 
     opened: list[Any] = []
-    monkeypatch.setattr("django_pgqueue.worker.attempt.connections.MAX_IDLE_PER_SLOT", 1)
+    monkeypatch.setattr("django_pgqueue.worker.isolation.connections.MAX_IDLE_PER_SLOT", 1)
     *_, closed = run_on_job_thread(
         lambda: connect("default"), lambda: connect("other"), lambda: [each.closed for each in opened]
     )
@@ -848,7 +848,7 @@ def test_connection_to_alias_that_a_job_adds_is_closed() -> None:
 def test_busy_slot_closes_connection_that_its_jobs_no_longer_use(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr(
-        "django_pgqueue.worker.attempt.connections.time", SimpleNamespace(monotonic=lambda: now[0])
+        "django_pgqueue.worker.isolation.connections.time", SimpleNamespace(monotonic=lambda: now[0])
     )
 
     def wait_and_list_open_connections() -> list[str]:

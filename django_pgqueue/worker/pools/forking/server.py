@@ -32,18 +32,18 @@ from typing import NoReturn
 
 from django.core.cache import caches
 
-from ...db.connections import close_all_connections
-from ...db.sessions import close_connection_pools
-from ...tasks.registry import task_providers
-from ..attempt.inheritance import discard_caches
-from ..process.open_files import flush_open_files, freeze_objects, get_all_objects
-from ..process.os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
-from ..process.telemetry import flush_datadog
-from ..service import run_in_threads
-from . import child
-from .fork_obstacles import LIBRARY_TIMEOUT_SECONDS, get_log_file_handlers
+from ....db.connections import close_all_connections
+from ....db.sessions import close_connection_pools
+from ....tasks.registry import task_providers
+from ...isolation.inheritance import discard_caches
+from ...process.open_files import flush_open_files, freeze_objects, get_all_objects
+from ...process.os_signals import SHUTDOWN_SIGNALS, get_handled_signals, ignore_signal
+from ...process.telemetry import flush_datadog
+from ...service import run_in_threads
+from .. import child
+from ..spawn import ChildSettings, die_with_parent, set_up_child
+from .obstacles import LIBRARY_TIMEOUT_SECONDS, get_log_file_handlers
 from .random_generators import find_generators, reseed
-from .spawn import ChildSettings, die_with_parent, set_up_child
 
 REPLY_TIMEOUT_SECONDS = 30
 JOIN_POLL_SECONDS = 0.005

@@ -1,4 +1,4 @@
-"""Reconstruct one job's attempts and timeline from bounded queries, for `monitoring.explain`."""
+"""Reconstruct one job's attempts and timeline from bounded queries, for `monitoring.job_story.explain`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from ..constants import (
+from ...constants import (
     ALL_QUEUES,
     EXTERNAL_ID_HEADER,
     FINISHED_STATES,
@@ -41,13 +41,13 @@ from ..constants import (
     State,
     Verdict,
 )
-from ..db.sql import LACKS_RESULT
-from ..formatting import clamp_datetime_for_display, format_duration, format_number
-from ..jobs.late_results import build_death_failures
-from ..models import Answer, Event, Failure, Job, Prerequisite, Queue, Rejection
-from ..models.event import POSTPONEMENT_END_EVENTS, select_postponement
-from ..models.fields import TextArrayField
-from ..models.querysets import (
+from ...db.sql import LACKS_RESULT
+from ...formatting import clamp_datetime_for_display, format_duration, format_number
+from ...jobs.late_results import build_death_failures
+from ...models import Answer, Event, Failure, Job, Prerequisite, Queue, Rejection
+from ...models.event import POSTPONEMENT_END_EVENTS, select_postponement
+from ...models.fields import TextArrayField
+from ...models.querysets import (
     HAS_ACTIVE_PAUSE,
     RETRY_REFUSAL,
     SHOWN_STATE,
@@ -55,7 +55,7 @@ from ..models.querysets import (
     HasLiveWorker,
     build_same_header_sql,
 )
-from ..tracebacks import CANCELLATION_CLASSES, MAX_TRACEBACK_CHARS, find_task_line
+from ...tracebacks import CANCELLATION_CLASSES, MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. The admin's lists have older failures and rejections.
 MAX_HISTORY_ROWS = 50

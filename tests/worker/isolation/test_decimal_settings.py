@@ -22,12 +22,12 @@ MODULES = {
     "tax": "decimal.getcontext().prec = 3",
     "jobs": """
         def load_tax():
-            from . import tax
+            from ..attempt import tax
 
         @task
         def disturb():
             decimal.getcontext().prec = 3
-            from . import same
+            from ..attempt import same
             return f"{describe()} {len(str(same.THIRD))}"
 
         @task
@@ -83,7 +83,7 @@ def test_jobs_start_with_the_settings_of_the_start_and_later_imports_are_refused
     ],
 )
 def test_change_is_refused_only_while_the_process_runs_jobs(tmp_path, monkeypatch, settings, change):
-    from django_pgqueue.worker.attempt.decimal_settings import refuse_decimal_changes_by_imports
+    from django_pgqueue.worker.isolation.decimal_settings import refuse_decimal_changes_by_imports
 
     (tmp_path / "late_money.py").write_text(f"import decimal\n{change}")
     monkeypatch.syspath_prepend(tmp_path)

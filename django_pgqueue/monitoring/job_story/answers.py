@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import QuerySet
 from django.db.models.functions import Left
 
-from ..models import Answer, Job
-from ..models.payloads import build_payload_text_expression
-from ..redaction import REDACTED, is_secret
-from ..serialization import split_result
-from .arguments import JobValueReader
-from .keys import MAX_READ_CHARS, mask_key
+from ...models import Answer, Job
+from ...models.payloads import build_payload_text_expression
+from ...redaction import REDACTED, is_secret
+from ...serialization import split_result
+from ..arguments import JobValueReader
+from ..keys import MAX_READ_CHARS, mask_key
 
 if TYPE_CHECKING:
     from .history import HistoryJob

@@ -1,7 +1,7 @@
 """Recognize the connections and pipes through which a project sends logs and telemetry.
 
 No job reads a reply from them, so they are no reason to spawn the children of a project that expects a fork.
-`fork_obstacles` calls this module. Such a channel is found by following references from a library's public objects.
+`obstacles` calls this module. Such a channel is found by following references from a library's public objects.
 """
 
 import gc
@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 from urllib.parse import urlsplit
 
-from ..process.telemetry import get_opentelemetry_providers
+from ...process.telemetry import get_opentelemetry_providers
 
 # The search enters only these containers, and the objects of these packages.
 _CONTAINERS = (dict, list, tuple, set, deque)

@@ -15,7 +15,7 @@ from django.db.models import BigIntegerField, Count, Min, Q, TextChoices, TextFi
 from django.db.models.expressions import RawSQL
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from ..constants import (
+from ...constants import (
     FINISHED_STATES,
     PARENT_JOB_HEADER,
     SETTLE_TASK,
@@ -23,12 +23,12 @@ from ..constants import (
     WAITING_STATES,
     State,
 )
-from ..db.sql import AWAITED_STATE, fetch_all, select_ids
-from ..formatting import format_number
-from ..models import Job
-from ..models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, JobQuerySet, match_indexed_header
-from ..policies.dependents import find_waiting_later_steps
-from .counts import MAX_COUNT, STATE_INDEXES
+from ...db.sql import AWAITED_STATE, fetch_all, select_ids
+from ...formatting import format_number
+from ...models import Job
+from ...models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, JobQuerySet, match_indexed_header
+from ...policies.dependents import find_waiting_later_steps
+from ..counts import MAX_COUNT, STATE_INDEXES
 
 # The number of stages that are read before the job's own stage, and the number read after it.
 MAX_ADJACENT_STAGES = 10

@@ -15,7 +15,7 @@ from django.db.models import Case, Q, QuerySet, When
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from ..constants import (
+from ...constants import (
     ALL_QUEUES,
     EXTERNAL_ID_HEADER,
     PARENT_JOB_HEADER,
@@ -27,13 +27,17 @@ from ..constants import (
     State,
     parse_row_id,
 )
-from ..formatting import format_duration, format_number
-from ..models import Answer, Job, Prerequisite, Queue
-from ..models.querysets import HAS_ACTIVE_PAUSE, SHOWN_STATE, STATE_FOR_WAITERS
-from ..policies.prerequisites import find_failed_prerequisites
-from ..redaction import redact_secrets
+from ...formatting import format_duration, format_number
+from ...models import Answer, Job, Prerequisite, Queue
+from ...models.querysets import HAS_ACTIVE_PAUSE, SHOWN_STATE, STATE_FOR_WAITERS
+from ...policies.prerequisites import find_failed_prerequisites
+from ...redaction import redact_secrets
+from ..counts import OCCUPIES_LIMIT, CappedCount, count_rows
+from ..keys import mask_job_keys
+from ..limits import LimitStatus, fetch_limit_settings, fetch_paused_limits
+from ..stalls import EXPECTED_START_DELAY
+from ..workers import fetch_workers
 from .answers import fetch_shown_answers
-from .counts import OCCUPIES_LIMIT, CappedCount, count_rows
 from .history import (
     MAX_SHOWN_RELATED_JOBS,
     AttemptRecord,
@@ -54,10 +58,6 @@ from .history import (
     get_events_for_claim,
     get_job_wait_start_time,
 )
-from .keys import mask_job_keys
-from .limits import LimitStatus, fetch_limit_settings, fetch_paused_limits
-from .stalls import EXPECTED_START_DELAY
-from .workers import fetch_workers
 from .workflows import count_workflow_jobs
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Fork the process pool's children where that is safe. `obstacles` decides, and `server` forks."""
