@@ -70,11 +70,11 @@ def describe_project_generator() -> str | None:
     for module in sorted(own):
         for name, value in modules[module].copy().items():
             objects = [value]
-            while objects := [each for each in objects if gc.is_tracked(each) and id(each) not in seen]:
-                if find_generators(objects):
+            while new := {id(each): each for each in objects if gc.is_tracked(each) and id(each) not in seen}:
+                if find_generators([*new.values()]):
                     return f"{module}.{name} holds a random generator"
-                seen.update(map(id, objects))
-                objects = gc.get_referents(*(each for each in objects if _can_enter(each, own)))
+                seen.update(new)
+                objects = gc.get_referents(*(each for each in new.values() if _can_enter(each, own)))
     return None
 
 

@@ -1,10 +1,12 @@
 """The worker finds the project's own random generators, and a forked child reseeds every generator."""
 
 import copy
+import gc
 import random
 import sys
 from types import ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,6 +46,12 @@ def describe(source: str, file: str = "/srv/shop/draws.py") -> str | None:
 def test_generator_is_found_unless_its_module_is_a_library(source: str) -> None:
     assert describe(source) == "draws.held holds a random generator"
     assert describe(source, "/venv/lib/site-packages/draws.py") is None
+
+
+def test_shared_object_is_searched_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "get_referents", get_referents := Mock(wraps=gc.get_referents))
+    assert describe("held = [[0] * 100] * 100") is None
+    assert max(len(call.args) for call in get_referents.call_args_list) == 1
 
 
 def test_installed_project_is_no_library(settings: Any) -> None:
