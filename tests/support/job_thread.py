@@ -8,8 +8,10 @@ from datetime import timedelta
 from typing import Any
 
 from django.db import connections
+from django.db.backends.signals import connection_created
 
 from django_pgqueue.db.sessions import CURRENT_TRACKER, ConnectionTracker, configure_worker_connections
+from django_pgqueue.testing.frozen_time import follow_mocked_time
 from django_pgqueue.worker.isolation.connections import ConnectionCleaner
 
 
@@ -31,10 +33,15 @@ def run_on_job_thread(*jobs: Callable[[], Any], reuse: bool = True) -> list[Any]
         finally:
             cleaner.close()
 
-    with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job", slots=2):
-        thread = threading.Thread(target=body)
-        thread.start()
-        thread.join(60)
+    # A real worker lacks this receiver, which would make the slot repeat the setup after every reset.
+    connection_created.disconnect(follow_mocked_time)
+    try:
+        with configure_worker_connections(lease=timedelta(seconds=30), name="pgqueue w job", slots=2):
+            thread = threading.Thread(target=body)
+            thread.start()
+            thread.join(60)
+    finally:
+        connection_created.connect(follow_mocked_time)
     connections.create_connection("default").close_pool()
     if errors:
         raise errors[0]

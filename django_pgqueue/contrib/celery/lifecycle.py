@@ -16,7 +16,7 @@ from celery import signals as celery_signals
 from celery.app.log import TaskFormatter
 
 from ... import signals
-from ...log import JobLogFilter, get_console_log_levels, iter_log_handlers, log_extra, logger
+from ...log import JobLogFilter, get_console_log_levels, get_log_handlers, log_extra, logger
 from . import internals
 from .checks import find_unsupported_options
 from .conf import PREFIX, get_app
@@ -110,7 +110,7 @@ def _set_up_logging(app: Any) -> None:
             sender=None, logger=logging.getLogger("celery.task"), **options
         )
     celery_logger = logging.getLogger("celery")
-    if all(isinstance(handler, logging.NullHandler) for handler in iter_log_handlers(celery_logger)):
+    if all(isinstance(handler, logging.NullHandler) for handler in get_log_handlers(celery_logger)):
         celery_logger.addHandler(ConsoleHandler(app))
         celery_logger.setLevel(celery_logger.level or level)
     if not logging.getLogger().handlers:
@@ -133,7 +133,7 @@ class RootConsoleHandler(ConsoleHandler):
 
     def handle(self, record: logging.LogRecord) -> Any:
         """Print a record, unless another handler receives it."""
-        others = [each for each in iter_log_handlers(logging.getLogger(record.name)) if each is not self]
+        others = [each for each in get_log_handlers(logging.getLogger(record.name)) if each is not self]
         if others:
             return all(isinstance(each, logging.NullHandler) for each in others) and super().handle(record)
         fallback = logging.lastResort  # Python skips it, because this handler exists.

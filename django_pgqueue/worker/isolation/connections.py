@@ -69,6 +69,7 @@ from ...db.session_state import (
     names_custom_setting,
 )
 from ...db.sessions import CURRENT_TRACKER, LOST_PROCESS_KEY, ConnectionTracker, get_server_process
+from ...signals import has_receivers
 from ...tracebacks import get_exception_group_members, get_raw_exception_attribute
 from .atomic_blocks import guard_blocks, has_any_open_block, has_open_block
 
@@ -85,6 +86,9 @@ ABANDONED_QUERY_WAITS = (0.05, 0.2, 0.75)
 # How a slot waits for another thread's garbage collection to end.
 COLLECT_TRIES = 100
 COLLECT_RETRY_SECONDS = 0.01
+
+# These modules' receivers of `connection_created` do nothing that a reset undoes.
+_LASTING_RECEIVERS = (__name__, ConnectionTracker.__module__, "django.contrib.postgres.signals")
 
 # The settings that a job may change to point an alias at another database.
 _get_target = itemgetter("NAME", "HOST", "PORT", "USER", "OPTIONS")
@@ -363,6 +367,12 @@ class PersistentConnection:
     def _set_up_again(self) -> None:
         """Repeat the last steps of `connect()`, which a reset has undone."""
         wrapper, statement_count = self.wrapper, self._sessions.statement_count
+        # Django itself sets only the role and the time zone, which the reset has restored.
+        is_plain = (
+            self._settings["ENGINE"].startswith("django.") and "assume_role" not in self._settings["OPTIONS"]
+        )
+        if is_plain and not has_receivers(connection_created, _LASTING_RECEIVERS):
+            return
         # A receiver that adds a hook would add another copy for each job.
         hooks = [
             (each, each.copy()) for each in (wrapper.execute_wrappers, *get_handler_lists(wrapper.connection))

@@ -301,6 +301,13 @@ def test_receiver_that_expects_a_new_connection_has_one_effect_in_each_job() -> 
     assert last == first == (first[0], ["query", "notice"])
 
 
+def test_session_that_needs_no_setup_keeps_its_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(connections.settings["default"], "TIME_ZONE", "Europe/Berlin")
+    with mock.patch.object(connection_created, "send", wraps=connection_created.send) as send:
+        before, _, after = run_on_job_thread(get_session_state, STATE_CHANGES["time zone"], get_session_state)
+    assert (after, after[2], send.call_count) == (before, "Europe/Berlin", 1)
+
+
 def test_custom_setting_that_a_receiver_made_for_an_earlier_job_is_undefined() -> None:
     tenants = ["acme"]
 
