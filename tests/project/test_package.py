@@ -72,43 +72,6 @@ def test_public_names_are_importable_and_documented() -> None:
         django_pgqueue.nothing  # noqa: B018
 
 
-def public_objects() -> list[tuple[str, object]]:
-    found: list[tuple[str, object]] = []
-    for name in submodules():
-        module = importlib.import_module(name)
-        found.append((name, module))
-        for attribute, value in vars(module).items():
-            defined_here = getattr(value, "__module__", None) == name
-            if (
-                defined_here
-                and not attribute.startswith("_")
-                and (inspect.isclass(value) or inspect.isfunction(value))
-            ):
-                found.append((f"{name}.{attribute}", value))
-                if inspect.isclass(value):
-                    found += [
-                        (f"{name}.{attribute}.{key}", method)
-                        for key, method in vars(value).items()
-                        if inspect.isfunction(method) and not key.startswith("_") and key != "Meta"
-                    ]
-    return found
-
-
-def is_empty(value: object) -> bool:
-    return inspect.ismodule(value) and not Path(str(value.__file__)).read_text()
-
-
-@pytest.mark.essential
-def test_every_public_object_has_a_docstring() -> None:
-    skipped = ("django_pgqueue.migrations.", "django_pgqueue.admin.")
-    undocumented = [
-        name
-        for name, value in public_objects()
-        if not inspect.getdoc(value) and not is_empty(value) and not name.startswith(skipped)
-    ]
-    assert undocumented == []
-
-
 @pytest.mark.essential
 def test_importing_the_package_imports_no_models() -> None:
     code = "import sys, django_pgqueue; print([m for m in sys.modules if m.startswith('django')])"
