@@ -20,11 +20,12 @@ def build_database_url(name: str) -> str:
 
 
 @contextmanager
-def create_scratch_database() -> Iterator[str]:
-    """Yield the URL of an empty database, and drop the database afterwards."""
+def create_scratch_database(copy_of: str | None = None) -> Iterator[str]:
+    """Yield the URL of an empty database, or of a copy of the one at a URL, and drop it afterwards."""
     name = f"scratch_{uuid4().hex[:12]}"
+    template = urlsplit(copy_of).path.rpartition("/")[2] if copy_of else "template1"
     with psycopg.connect(build_database_url("postgres"), autocommit=True) as session:
-        session.execute(f"CREATE DATABASE {name}")
+        session.execute(f"CREATE DATABASE {name} TEMPLATE {template}")
         try:
             yield build_database_url(name)
         finally:

@@ -1,8 +1,11 @@
 """Fixtures for tests that run commands in a new project."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.support.databases import create_scratch_database
 
 from .project import Project
 
@@ -13,8 +16,16 @@ def project(tmp_path: Path, scratch: str) -> Project:
     return Project(tmp_path, scratch)
 
 
+@pytest.fixture(scope="session")
+def migrated_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the URL of a database with the queue's tables. Copying it is much faster than migrating."""
+    with create_scratch_database() as url:
+        Project(tmp_path_factory.mktemp("migrated"), url).manage("migrate", "django_pgqueue")
+        yield url
+
+
 @pytest.fixture
-def site(project: Project) -> Project:
-    """Return a migrated project."""
-    project.manage("migrate", "django_pgqueue")
-    return project
+def site(tmp_path: Path, migrated_url: str) -> Iterator[Project]:
+    """Yield a new project whose database has the queue's tables."""
+    with create_scratch_database(copy_of=migrated_url) as url:
+        yield Project(tmp_path, url)
