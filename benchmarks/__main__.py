@@ -1,7 +1,5 @@
 """Run the benchmarks. Set PGQUEUE_DATABASE_URL to a superuser's URL to use your own PostgreSQL server."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import replace

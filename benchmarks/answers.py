@@ -1,7 +1,5 @@
 """Measure how soon an answer wakes its job, beside few and many other waiting jobs."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from .bench import BenchmarkRun

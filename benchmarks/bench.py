@@ -1,7 +1,5 @@
 """The state that the benchmarks share: the server, the workload sizes and the results."""
 
-from __future__ import annotations
-
 import os
 import platform
 import random

@@ -1,7 +1,5 @@
 """Draw the ORM job's throughput for each library as an SVG bar chart."""
 
-from __future__ import annotations
-
 from .libraries import LIBRARIES
 from .results import Results, format_number
 

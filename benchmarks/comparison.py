@@ -1,7 +1,5 @@
 """Compare the libraries' throughput for jobs that use the ORM, and their pick-up latency."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial

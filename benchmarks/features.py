@@ -1,7 +1,5 @@
 """Measure each feature at a small size and at a hundred times that, to show any cost per job that grows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Measure what a default worker costs while it has no jobs: its statements, its wake-ups and its memory."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

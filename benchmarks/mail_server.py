@@ -1,7 +1,5 @@
 """An SMTP server with STARTTLS that replies as slowly as a remote one. It needs `openssl` on PATH."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ Job number n waits for the advisory lock n. Releasing one lock per child at a ti
 number of jobs, so they reach `--max-tasks-per-child` together.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

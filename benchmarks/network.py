@@ -4,8 +4,6 @@ The proxy needs no privileges, unlike `tc netem`. It runs on threads of the benc
 otherwise almost idle during a measurement.
 """
 
-from __future__ import annotations
-
 import socket
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """Measure what `complete()`, `max_attempts=1` and `expires` cost a short job."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from .bench import BenchmarkRun

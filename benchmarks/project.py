@@ -1,7 +1,5 @@
 """Install a queue library, and run its adapter commands and workers in subprocesses."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

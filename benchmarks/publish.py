@@ -3,8 +3,6 @@
 Without an argument, write the results that are already in results.json.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Measure how many job starts per second a rate limit delivers."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial

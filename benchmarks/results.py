@@ -1,7 +1,5 @@
 """Collect, save and load the benchmarks' samples."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measure what a backlog costs its neighbors: the other queues of a worker, and the other limit keys."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Measure how fast workers process a backlog, and check that no job ran twice."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta

@@ -3,8 +3,6 @@
 Within a workload, all libraries have the same number of slots, and persistent connections.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack

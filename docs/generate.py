@@ -4,8 +4,6 @@ The text between a "generated" comment and the following "end generated" comment
 page is written by hand.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Tests for synchronizing the schedules declared in code after `migrate`."""
 
-from __future__ import annotations
-
 import logging
 from io import StringIO
 from pathlib import Path

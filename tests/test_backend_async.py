@@ -1,7 +1,5 @@
 """Tests for the async API, and for the errors that synchronous calls raise in an event loop."""
 
-from __future__ import annotations
-
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import SynchronousOnlyOperation

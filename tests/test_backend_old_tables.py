@@ -1,7 +1,5 @@
 """Enqueueing from a data migration that depends on `0001_initial`, when no later migration has run yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta

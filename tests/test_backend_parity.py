@@ -1,7 +1,5 @@
 """Tests that the backend accepts the same arguments and return values as Django's ImmediateBackend."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import collections

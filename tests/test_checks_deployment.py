@@ -1,7 +1,5 @@
 """Tests for the warnings of `check --deploy`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that settings, task options and command-line flags share the same bounds and defaults."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A `frozendict` is accepted wherever a `dict` is, with the same result."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any

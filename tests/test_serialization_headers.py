@@ -1,7 +1,5 @@
 """Tests for storing, validating and filtering by job headers."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from random import Random
 from typing import Any

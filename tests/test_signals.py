@@ -1,7 +1,5 @@
 """Tests that errors in signal receivers are contained and that unused signals are skipped."""
 
-from __future__ import annotations
-
 import logging
 
 import django.tasks.signals

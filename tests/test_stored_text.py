@@ -1,7 +1,5 @@
 """The queue reads facts from columns, so the wording of stored notes and messages does not matter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests that a stored traceback matches Python's output, starts at the task, and is formatted only once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

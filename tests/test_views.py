@@ -1,7 +1,5 @@
 """Tests for the authentication, caching and error handling of the Prometheus metrics view."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

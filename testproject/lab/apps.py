@@ -1,7 +1,5 @@
 """The Django app installed in the lab's worker processes."""
 
-from __future__ import annotations
-
 import os
 
 from django.apps import AppConfig

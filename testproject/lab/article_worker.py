@@ -5,8 +5,6 @@ Heartbeats and Fencing Tokens Make It Safe". The script does not use django_pgqu
 job waits at gates that the lab opens.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

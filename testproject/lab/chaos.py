@@ -1,7 +1,5 @@
 """Random fault injection into workers, connections and the server, for the soak test."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Lets tasks report progress to the lab and wait for it, on connections outside the job's transaction."""
 
-from __future__ import annotations
-
 import os
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """The API that scenarios use to start workers, enqueue jobs, wait for conditions and make assertions."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

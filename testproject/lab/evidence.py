@@ -1,7 +1,5 @@
 """Builds the JSON report of a lab run. Values that vary between runs are under the `volatile` key."""
 
-from __future__ import annotations
-
 import json
 import platform
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Invariants checked after each fault: those of the queue's tables, plus checks on the lab's own tables."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from .context import ScenarioContext

@@ -1,7 +1,5 @@
 """Reads a single key press for the `--step` option."""
 
-from __future__ import annotations
-
 import sys
 
 try:

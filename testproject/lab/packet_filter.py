@@ -1,7 +1,5 @@
 """Simulates an unreachable host with a socket filter that drops all incoming TCP packets."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import sys

@@ -1,7 +1,5 @@
 """A temporary PgBouncer, for the lab, the tests and the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """A TCP proxy that injects network faults between a worker and PostgreSQL, and can intercept a commit."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

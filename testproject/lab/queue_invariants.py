@@ -4,8 +4,6 @@ Each query selects the IDs of the jobs that violate one invariant. It reads a si
 can run while workers are active.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from django_pgqueue.constants import MAX_WORKER_IDS, ORDERED, RETRIED_AS_NEW_JOB

@@ -1,7 +1,5 @@
 """Prints a scenario's steps as they happen and records them for the evidence file."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

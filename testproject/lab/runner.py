@@ -1,7 +1,5 @@
 """Runs scenarios sequentially in a temporary database and prints a summary."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import tempfile

@@ -1,7 +1,5 @@
 """A database connection that prints and records statements and their results."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any

@@ -3,8 +3,6 @@
 The user's project is not loaded there, so that no scenario can run its code or touch its tables.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Provides a private socket directory for a server whose data path is too long for a Unix socket."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """The lab's tables and triggers, which record side effects and every job state transition."""
 
-from __future__ import annotations
-
 import psycopg
 
 CREATE = """

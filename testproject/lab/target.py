@@ -1,7 +1,5 @@
 """Connection parameters and temporary databases for the lab."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

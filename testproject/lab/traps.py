@@ -1,7 +1,5 @@
 """Intercepts a worker's COMMIT, or the server's reply to it, in the proxy."""
 
-from __future__ import annotations
-
 import threading
 
 

@@ -1,7 +1,5 @@
 """Polling helpers for waiting on a condition with a timeout."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The paths of the admin's pages."""
 
-from __future__ import annotations
-
 from django_pgqueue.models import Schedule
 
 JOBS = "/admin/django_pgqueue/job/"

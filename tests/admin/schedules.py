@@ -1,7 +1,5 @@
 """Tasks, schedules and form data for the tests of the admin's schedule pages."""
 
-from __future__ import annotations
-
 from html import unescape
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the admin works under a Content Security Policy that allows only resources with a nonce."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from pathlib import Path

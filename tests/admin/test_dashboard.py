@@ -1,7 +1,5 @@
 """Tests for the dashboard on the app's admin index page."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

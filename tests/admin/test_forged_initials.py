@@ -1,7 +1,5 @@
 """Tests that the hidden `initial-*` inputs, which the client controls, cannot bypass a form's validation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the chart of attempts on the job detail page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests for displaying and searching unique keys in the job admin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests that the history of queues, limits, workers and schedules outlives their rows."""
 
-from __future__ import annotations
-
 from io import StringIO
 
 import pytest

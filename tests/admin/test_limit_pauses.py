@@ -1,7 +1,5 @@
 """Tests that a key's pause can be seen and ended in the admin, the commands and `operations`."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from io import StringIO

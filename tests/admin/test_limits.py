@@ -1,7 +1,5 @@
 """Tests for the limit admin and for the blocking reason on the job detail page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests for listing, pausing and setting the concurrency of queues in the admin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from io import StringIO

@@ -1,7 +1,5 @@
 """The admin and `pgqueue jobs` find jobs by external ID, link parents, and explain jobs that integrations end."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from io import StringIO

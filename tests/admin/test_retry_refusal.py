@@ -1,7 +1,5 @@
 """Operators cannot retry a job whose payload has a `retry_refusal`, and are told why."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from io import StringIO

@@ -1,7 +1,5 @@
 """Tests for a schedule's recent runs in the admin."""
 
-from __future__ import annotations
-
 import pytest
 from django.test import Client
 

@@ -1,7 +1,5 @@
 """Tests for viewing, editing, validating and running schedules in the admin."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

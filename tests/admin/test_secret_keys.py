@@ -1,7 +1,5 @@
 """Tests that no page, command or log shows a secret in a limit key or a unique key."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A filter leaves out a workflow's settling job, and its ID reaches it."""
 
-from __future__ import annotations
-
 from io import StringIO
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that queues, workers and limits have the same state on every page, and link to their jobs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that a form saves what was typed and nothing else, or says why it cannot."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import islice, product
 from typing import Any

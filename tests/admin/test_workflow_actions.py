@@ -1,7 +1,5 @@
 """Tests for what the admin and `pgqueue jobs` ask and report when they change the jobs of workflows."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from html import unescape

@@ -1,7 +1,5 @@
 """Tests for the Workflows page, the search by workflow, and the links to and from an `on_failure` step."""
 
-from __future__ import annotations
-
 import re
 from html import unescape
 from typing import Any

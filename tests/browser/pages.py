@@ -1,7 +1,5 @@
 """Discover admin pages from the URL patterns, so that new pages are tested automatically."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

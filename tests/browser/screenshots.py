@@ -5,8 +5,6 @@ Pytest collects this file only if it is named explicitly. `tox -e screenshots` r
 Install the Roboto font first. It replaces the system font, so that the images look alike on every machine.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests for the dashboard's automatic refresh and charts."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the admin's database selector in a browser."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests for the forms on status pages, and for the history of a row that has gone."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the dashboard answers an on-call engineer's questions without scrolling."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

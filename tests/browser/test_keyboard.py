@@ -1,7 +1,5 @@
 """Tests that common admin operations work with the keyboard alone."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.models import Job, Queue

@@ -1,7 +1,5 @@
 """Tests that long names without spaces stay on a phone's screen."""
 
-from __future__ import annotations
-
 import pytest
 from django.db.models.functions import Now
 

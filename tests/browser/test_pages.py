@@ -1,7 +1,5 @@
 """Check every admin page at desktop and phone widths, in light and dark mode, under a strict CSP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the lists answer an operator's questions within three clicks of the dashboard."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from datetime import timedelta
 

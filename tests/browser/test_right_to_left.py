@@ -1,7 +1,5 @@
 """Tests that English text and identifiers keep their order on right-to-left pages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

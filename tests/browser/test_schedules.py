@@ -1,7 +1,5 @@
 """Browser tests for the schedule list's width and a schedule's page."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

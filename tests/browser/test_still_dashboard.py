@@ -1,7 +1,5 @@
 """Tests that the dashboard stays still when its charts gain a minute."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests that tables and cards stay readable with long names, on a desktop and on a phone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Check the Tasks page and a task's page in a browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.incident import Incident

@@ -1,7 +1,5 @@
 """Follow a failed workflow to its compensation in a browser."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

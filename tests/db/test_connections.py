@@ -1,7 +1,5 @@
 """Tests for inspecting and replacing a thread's connection."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The queue requires a UTF-8 database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the psycopg integration, including prepared statements invalidated by schema changes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

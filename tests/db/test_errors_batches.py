@@ -1,7 +1,5 @@
 """Tests for isolating rows that cause database errors and skipping them with backoff."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import psycopg

@@ -1,7 +1,5 @@
 """Tests for connecting to a database that has several hosts."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

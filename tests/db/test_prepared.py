@@ -1,7 +1,5 @@
 """Tests that the prepared lock and completion fence a job as the plain statements do."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any

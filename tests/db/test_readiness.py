@@ -1,7 +1,5 @@
 """Tests for the worker's startup checks of privileges and migrations."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from urllib.parse import quote, urlsplit

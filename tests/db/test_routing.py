@@ -1,7 +1,5 @@
 """Tests for selecting the queue's database alias."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.db.routing import get_queue_database

@@ -1,7 +1,5 @@
 """Tests for telling the statements that may change a session from those that cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

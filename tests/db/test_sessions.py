@@ -1,7 +1,5 @@
 """Tests for the timeouts, keepalives and tracking of a worker's connections."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A large argument needs about as much memory in a batch as in a single job."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A stored callback with `"on_cancel": true` is enqueued in the transaction that cancels its job."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for claiming jobs: order, queues, batch size and counter overflow."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

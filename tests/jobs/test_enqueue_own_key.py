@@ -1,7 +1,5 @@
 """A task that enqueues a job with the unique key that its own job holds."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any

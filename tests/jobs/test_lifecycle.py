@@ -1,7 +1,5 @@
 """Tests that take one job through several claims and fenced writes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for claiming jobs again after their lease has expired."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 

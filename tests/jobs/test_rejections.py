@@ -1,7 +1,5 @@
 """Tests for the signals, log messages and records that rejected writes produce."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from datetime import timedelta

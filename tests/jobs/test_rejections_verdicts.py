@@ -1,7 +1,5 @@
 """Tests for the verdict on each worker write: accepted, already accepted, or rejected with a reason."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

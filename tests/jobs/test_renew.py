@@ -1,7 +1,5 @@
 """Tests for renewing leases."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The queue logs one record for the outcome of each attempt."""
 
-from __future__ import annotations
-
 import logging
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests for `JobResult.cancel()`, `JobResult.wait()` and their async variants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

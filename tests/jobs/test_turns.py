@@ -1,7 +1,5 @@
 """Tests for the turns that a task's limit keys take in a claim."""
 
-from __future__ import annotations
-
 import random
 from datetime import timedelta
 from typing import Any

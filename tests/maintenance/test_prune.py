@@ -1,7 +1,5 @@
 """Tests for pruning old jobs, events, rejections and worker rows."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 

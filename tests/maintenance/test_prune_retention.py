@@ -1,7 +1,5 @@
 """Tests for building retention rules from the backend options."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A workflow is pruned as a whole, with its `on_failure` job."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that workers correct the stored schedules, without disturbing a deploy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests for the statements that set aside, bring back and fail the jobs of unknown tasks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from io import StringIO

@@ -1,7 +1,5 @@
 """Tests for the handling of invalid settings and closed pipes that all commands share."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that each command's `--json` prints the expected keys, including those of the reference's sample."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

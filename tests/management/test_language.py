@@ -3,8 +3,6 @@
 These tests replace the German catalog with one that translates every message into full-width letters.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import timedelta

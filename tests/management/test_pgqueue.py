@@ -1,7 +1,5 @@
 """Tests for dispatching from `pgqueue` to its subcommands."""
 
-from __future__ import annotations
-
 import shlex
 from argparse import ArgumentParser, _SubParsersAction
 from io import StringIO

@@ -1,7 +1,5 @@
 """Tests for the output and exit status of `pgqueue health`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import redirect_stdout

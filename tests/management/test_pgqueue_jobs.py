@@ -1,7 +1,5 @@
 """Tests for `pgqueue jobs`."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from io import StringIO

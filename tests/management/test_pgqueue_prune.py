@@ -1,7 +1,5 @@
 """Tests for `pgqueue prune`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from io import StringIO
 

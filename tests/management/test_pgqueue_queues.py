@@ -1,7 +1,5 @@
 """Tests for `pgqueue queues`."""
 
-from __future__ import annotations
-
 import re
 from io import StringIO
 

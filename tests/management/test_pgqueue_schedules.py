@@ -1,7 +1,5 @@
 """Tests for `pgqueue schedules`."""
 
-from __future__ import annotations
-
 from io import StringIO
 from typing import Any
 

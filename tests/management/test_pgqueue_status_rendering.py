@@ -1,7 +1,5 @@
 """Tests for the layout and colours of `pgqueue status`."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for backend selection, shutdown and in-process use of `runworker`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The migration that gives old workflows their IDs runs beside workers."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers that create workers and jobs of a given age, and list the problems that the overview reports."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

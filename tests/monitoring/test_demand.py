@@ -1,7 +1,5 @@
 """Tests for the autoscaling metric and the equivalent SQL query in the documentation."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from unittest.mock import patch

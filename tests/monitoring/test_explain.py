@@ -1,7 +1,5 @@
 """Tests for the sentences that explain a job's current state."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

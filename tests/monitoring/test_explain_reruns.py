@@ -1,7 +1,5 @@
 """Tests for the sentences that explain why a job was claimed more than once."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

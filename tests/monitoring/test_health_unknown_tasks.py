@@ -1,7 +1,5 @@
 """Health, status and the dashboard name a task whose jobs wait for a worker with matching code."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from io import StringIO
 

@@ -1,7 +1,5 @@
 """Tests for reconstructing a job's attempts from its database records."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue import operations

@@ -1,7 +1,5 @@
 """Tests that loading a job's history does not scan other jobs' records."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext

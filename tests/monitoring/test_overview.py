@@ -1,7 +1,5 @@
 """Tests for `operations.overview()`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 from typing import Any

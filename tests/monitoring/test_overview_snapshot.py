@@ -1,7 +1,5 @@
 """Tests for detecting old snapshots that hold back VACUUM."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

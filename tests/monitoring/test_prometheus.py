@@ -1,7 +1,5 @@
 """Tests for the Prometheus metrics and their use in the dashboard, alerts and documentation."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that incidents without a backlog reach the commands, the metrics and the Prometheus alerts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from datetime import timedelta

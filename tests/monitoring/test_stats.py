@@ -1,7 +1,5 @@
 """Tests for collecting, flushing and pruning job statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests that the health check and a job's explanation say when a rate limit's jobs find no free slot."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

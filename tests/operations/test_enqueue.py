@@ -1,7 +1,5 @@
 """Tests for the functions behind the admin's Enqueue form."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests for single-job and bulk operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for overriding concurrency and rate limits at runtime."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for pausing queues, setting their concurrency and reading their status."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import psycopg

@@ -1,7 +1,5 @@
 """Tests for a schedule's run history, manual runs and backfills."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from io import StringIO

@@ -1,7 +1,5 @@
 """Descriptions of schedule rules are in English, whichever language is active."""
 
-from __future__ import annotations
-
 import pytest
 from django.utils import translation
 

@@ -1,7 +1,5 @@
 """Tests for syncing schedules declared in code to the database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

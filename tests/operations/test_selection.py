@@ -1,7 +1,5 @@
 """Tests that an operation changes the jobs that were selected, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

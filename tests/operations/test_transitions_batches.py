@@ -1,7 +1,5 @@
 """Tests that a job that cannot be changed does not block or undo the rest of a bulk operation."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for worker_status(), queue_has_worker() and drain_worker()."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for workflow IDs in `get_workflow()`, the commands and the admin."""
 
-from __future__ import annotations
-
 import json
 import re
 from html import unescape

@@ -1,7 +1,5 @@
 """Tests for `Workflow.enqueue(on_failure=…)`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from decimal import Decimal
 from random import Random

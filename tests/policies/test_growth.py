@@ -1,7 +1,5 @@
 """Tests for tasks that return a step or a workflow."""
 
-from __future__ import annotations
-
 import re
 import threading
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Deleting and pruning steps changes neither what can be repeated nor when a workflow is undone."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

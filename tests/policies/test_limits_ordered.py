@@ -1,7 +1,5 @@
 """Tests for `ordered=True`, in the queue's tables, in workers and in the test helpers."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from io import StringIO
 

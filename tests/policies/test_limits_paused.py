@@ -1,7 +1,5 @@
 """Tests for `Snooze(pause_limit=True)`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a new job's limit is checked soon, however many other keys have blocked jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue import task

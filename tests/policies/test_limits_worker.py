@@ -1,7 +1,5 @@
 """Tests for when a worker checks and rechecks limit keys."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest import mock
 

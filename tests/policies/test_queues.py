@@ -1,7 +1,5 @@
 """Tests for how queue pauses and queue concurrency affect claims and batch workers."""
 
-from __future__ import annotations
-
 import logging
 from datetime import timedelta
 

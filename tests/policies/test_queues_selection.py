@@ -1,7 +1,5 @@
 """Tests for which queues a worker claims from, and in which order."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from types import SimpleNamespace
 

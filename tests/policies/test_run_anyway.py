@@ -1,7 +1,5 @@
 """Tests that a `run_anyway` step waits for the steps that it depends on only indirectly."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

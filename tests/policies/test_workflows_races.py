@@ -1,7 +1,5 @@
 """Tests for concurrent retries, cancellations and enqueues of workflows."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 

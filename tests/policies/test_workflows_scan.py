@@ -1,7 +1,5 @@
 """Tests for the periodic scan that recovers jobs left blocked by finished prerequisites."""
 
-from __future__ import annotations
-
 import pytest
 from django.tasks.signals import task_finished
 

@@ -1,7 +1,5 @@
 """Tests for how a worker resolves the dependents of the jobs that it finishes."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import transaction
 

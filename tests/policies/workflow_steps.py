@@ -1,7 +1,5 @@
 """Tasks that serve as workflow steps, and a helper that lists the steps' states."""
 
-from __future__ import annotations
-
 from django_pgqueue import JobContext, task
 from django_pgqueue.models import Job
 

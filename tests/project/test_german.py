@@ -1,7 +1,5 @@
 """Tests that the German message catalog is complete and used by the admin."""
 
-from __future__ import annotations
-
 import re
 
 import polib

@@ -1,7 +1,5 @@
 """All admin text is translatable, except for stored text, exception messages and descriptions of rules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import timedelta

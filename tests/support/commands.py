@@ -1,7 +1,5 @@
 """Helpers that run management commands in the test process, or parse their arguments."""
 
-from __future__ import annotations
-
 from io import StringIO
 from typing import Any
 

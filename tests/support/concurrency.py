@@ -1,7 +1,5 @@
 """Helpers for race tests: further connections, threads and row locks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Helpers that make an insert fail, or drop the connection during a commit."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Helpers for comparing a job's history without the times that vary between runs."""
 
-from __future__ import annotations
-
 import re
 
 from django_pgqueue.monitoring.job_story.explain import JobHistory, get_job_history

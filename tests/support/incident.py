@@ -5,8 +5,6 @@ has no free slot to reclaim its jobs. In the last hour, 70 jobs failed with the 
 other errors. One job ran twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """A thread that manages its connections as a worker's job thread does."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Job factories, and helpers that claim, expire and finish jobs without a worker."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for translation tests: pseudo-localization and message extraction."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers that read captured log records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

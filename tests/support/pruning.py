@@ -1,7 +1,5 @@
 """Helpers for creating and pruning old finished jobs."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.db.models.functions import Now

@@ -1,7 +1,5 @@
 """Tasks to schedule, and helpers that create schedules, run the scheduler and finish its jobs."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for checking arguments against the task's signature before enqueueing."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable

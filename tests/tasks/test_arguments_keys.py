@@ -1,7 +1,5 @@
 """Tests for building unique keys and limit keys from task arguments."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import UTC, date, datetime, timedelta
 from functools import wraps

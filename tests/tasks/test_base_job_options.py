@@ -1,7 +1,5 @@
 """Tests for per-job options, which using() stores in the job's payload."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from typing import Any

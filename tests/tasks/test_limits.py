@@ -1,7 +1,5 @@
 """Tests for declaring and validating concurrency and rate limits on tasks."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from datetime import timedelta

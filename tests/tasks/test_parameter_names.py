@@ -1,7 +1,5 @@
 """Tests for naming a stored job's positional arguments after their parameters."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Aliases: the former paths of renamed tasks."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from types import ModuleType

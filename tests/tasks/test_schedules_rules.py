@@ -1,7 +1,5 @@
 """Tests for parsing schedule rules and computing occurrences across daylight saving time changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tests for the SCHEDULES and SCHEDULES_ENABLED options."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for declaring sensitive arguments, and for recording them in the payload."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

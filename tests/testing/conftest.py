@@ -1,7 +1,5 @@
 """Fixtures that reset the test tasks' in-memory log between tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tasks of many kinds, for the tests of `django_pgqueue.testing`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`run_jobs()` runs the jobs that fall due in real time while it is running."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for job expiry under the simulated clock of run_jobs()."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

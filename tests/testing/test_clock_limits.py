@@ -1,7 +1,5 @@
 """Tests for concurrency and rate limits under the simulated clock of run_jobs()."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how run_jobs() handles paused queues."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

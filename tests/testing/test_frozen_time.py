@@ -1,7 +1,5 @@
 """Tests for the test helpers under a clock that is mocked with freezegun or time-machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

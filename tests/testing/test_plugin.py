@@ -1,7 +1,5 @@
 """Tests for the pytest plugin, and for the helpers under pytest-django."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

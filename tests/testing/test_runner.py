@@ -1,7 +1,5 @@
 """`run_jobs()`, inside a test's transaction and outside."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from itertools import count
 from typing import Any

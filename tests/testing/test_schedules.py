@@ -1,7 +1,5 @@
 """Tests for fire_schedule()."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for emulating a worker's autocommit connection inside a test transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

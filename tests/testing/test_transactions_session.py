@@ -1,7 +1,5 @@
 """Tests that run_jobs() keeps the database session's settings and temporary tables, as documented."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for InlineWorker, which runs one job inside a test transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

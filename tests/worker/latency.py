@@ -1,7 +1,5 @@
 """Helpers that measure how quickly an idle worker starts a new job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_pgqueue.db import notify

@@ -1,7 +1,5 @@
 """Helpers for tests that run workers as subprocesses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests that a worker over --max-memory finishes its jobs and exits."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests for how the workers of a fleet share the polling."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import timedelta

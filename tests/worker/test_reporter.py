@@ -1,7 +1,5 @@
 """Tests that signal receivers are called for every finished job, including during shutdown."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.harness import ProcessHarness

@@ -1,7 +1,5 @@
 """Tests for ServiceThread's connection handling, backoff and logging."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

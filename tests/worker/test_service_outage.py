@@ -1,7 +1,5 @@
 """Tests for throttling the log messages about database outages."""
 
-from __future__ import annotations
-
 import logging
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests for `runworker --strict-order`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

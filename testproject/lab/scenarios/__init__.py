@@ -1,7 +1,5 @@
 """All lab scenarios, in execution order."""
 
-from __future__ import annotations
-
 from ..scenario import Scenario
 from . import (
     answers,

@@ -1,7 +1,5 @@
 """Scenarios in which an answer is sent while its job begins to wait."""
 
-from __future__ import annotations
-
 import random
 
 from django_pgqueue.jobs.answers import SEND_ANSWER

@@ -8,8 +8,6 @@ ATTEMPT_SCHEMA follows "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats a
 Safe". It adds a table with one row per side effect, and is used by `article_worker.py`.
 """
 
-from __future__ import annotations
-
 from ..session import Session
 
 GENERATION_SCHEMA = """

@@ -3,8 +3,6 @@
 Based on the article "PostgreSQL job queues with SKIP LOCKED and expiring leases".
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A scenario in which the server terminates the connections of busy workers."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from .. import invariants

@@ -4,8 +4,6 @@ Based on the article "Your SKIP LOCKED Queue Can Run a Job Twice. Heartbeats and
 Subprocesses run `article_worker.py`, and gates simulate slow jobs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

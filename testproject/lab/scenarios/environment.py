@@ -1,7 +1,5 @@
 """Scenarios with clock skew and with PgBouncer in transaction mode."""
 
-from __future__ import annotations
-
 import subprocess
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Scenarios for side effects with fence(), complete(), once() and transactional tasks."""
 
-from __future__ import annotations
-
 from django_pgqueue import operations
 
 from .. import invariants, sql_markers

@@ -1,7 +1,5 @@
 """Scenarios that restart, crash or fail over the PostgreSQL server. They require --embedded."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import timedelta
 

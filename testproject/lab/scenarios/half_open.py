@@ -1,7 +1,5 @@
 """Scenarios with half-open TCP connections, where the peer disappears without closing them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

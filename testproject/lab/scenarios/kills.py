@@ -1,7 +1,5 @@
 """Scenarios that kill a worker at exact points and check that another worker recovers its job."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from .. import invariants, sql_markers

@@ -1,7 +1,5 @@
 """Scenarios for how django_pgqueue handles late completions, cancellation and rolled-back claims."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 from typing import Any

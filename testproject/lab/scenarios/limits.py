@@ -1,7 +1,5 @@
 """Scenarios that kill or stop workers while jobs wait for a concurrency limit or a paused queue."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from .. import invariants, sql_markers

@@ -1,7 +1,5 @@
 """A scenario in which a lack of free slots delays reclaiming a job."""
 
-from __future__ import annotations
-
 from .. import invariants
 from ..context import ScenarioContext
 from ..scenario import Scenarios

@@ -1,7 +1,5 @@
 """A scenario in which a network partition separates a worker from the server."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from .. import invariants

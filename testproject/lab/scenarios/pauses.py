@@ -1,7 +1,5 @@
 """Scenarios that pause a worker, let another reclaim its job, and check that stale writes are rejected."""
 
-from __future__ import annotations
-
 from .. import invariants, sql_markers
 from ..context import ScenarioContext
 from ..processes import Process

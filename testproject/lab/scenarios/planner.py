@@ -1,7 +1,5 @@
 """Compares the query plans of the articles' claim and django_pgqueue's claim with many finished jobs."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -5,8 +5,6 @@ wrong. Recovery from that controlled crash is timed with no allowances. Recovery
 `measure_reclaim_delay()`, which leaves out the injected outages.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

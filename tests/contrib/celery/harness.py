@@ -1,7 +1,5 @@
 """Run the project in `mysite` on a database of its own: workers, commands and a client that sends tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

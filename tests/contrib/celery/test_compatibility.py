@@ -1,7 +1,5 @@
 """Tests for behavior that Celery's own integration tests rely on. `.ci/nightly celery` runs those."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import PropertyMock
 

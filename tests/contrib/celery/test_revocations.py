@@ -1,7 +1,5 @@
 """Tests for how revocations are stored and looked up. `test_control.py` revokes tasks on real workers."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

@@ -1,7 +1,5 @@
 """A result in a key-value backend is stored without the completion's transaction, if nothing else needs one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Results, attempts, the context, transactions and enqueueing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

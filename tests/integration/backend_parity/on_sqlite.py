@@ -1,7 +1,5 @@
 """Run all parity cases on SQLite, in autocommit mode and in a transaction, and print the failures."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 

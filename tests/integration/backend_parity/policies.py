@@ -1,7 +1,5 @@
 """Parity cases for limits, unique jobs, headers, expiry and progress."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The registry of parity cases. Each case enqueues jobs, yields while they run, and then checks the results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

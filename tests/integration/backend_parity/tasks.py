@@ -1,7 +1,5 @@
 """Tasks for the parity cases. They record their actions in the database under the name of the case."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Run the parity cases with run_jobs(), a real worker and ImmediateBackend."""
 
-from __future__ import annotations
-
 import copy
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tasks for the workflow parity cases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import transaction

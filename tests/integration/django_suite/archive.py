@@ -1,7 +1,5 @@
 """Download Django's task tests, which are only in its source distribution."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tarfile

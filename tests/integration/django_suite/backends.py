@@ -1,7 +1,5 @@
 """PgQueueBackend subclasses that replace Django's built-in backends in Django's test suite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """EXPLAIN of exactly the statements that the package sends, in transactions that are rolled back."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

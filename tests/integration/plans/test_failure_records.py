@@ -1,7 +1,5 @@
 """The query plan for recording a batch of failed attempts."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.jobs import claim, outcomes

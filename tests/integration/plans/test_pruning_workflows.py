@@ -1,7 +1,5 @@
 """A scan of the pruner costs the same for each job, whatever the size of the workflows and the statistics."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 

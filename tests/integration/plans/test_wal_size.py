@@ -4,8 +4,6 @@ For an update within a page, PostgreSQL omits the unchanged prefix and suffix of
 after the payload, where new columns are added, would therefore log the whole payload.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.jobs import claim, finish, outcomes, renew

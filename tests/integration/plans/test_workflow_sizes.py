@@ -3,8 +3,6 @@
 Batches are smaller than usual, so that small workflows take many. Set WORKFLOW_SIZE for a larger run.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Buffer budgets for workflow and schedule queries on a large job table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

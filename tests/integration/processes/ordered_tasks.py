@@ -1,7 +1,5 @@
 """Tasks whose limit keys are ordered, are paused or take turns."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django_pgqueue import JobContext, Retry, Snooze, task

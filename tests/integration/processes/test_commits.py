@@ -1,7 +1,5 @@
 """Slow commits and on_commit() callbacks are not treated as stuck, but the job's timeout still applies."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.harness import ProcessHarness

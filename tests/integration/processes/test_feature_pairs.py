@@ -4,8 +4,6 @@ Each pair runs one slow job and two quick jobs in its own queue. The worker has 
 keep these jobs from starting immediately and together.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A job that holds the GIL on every attempt."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

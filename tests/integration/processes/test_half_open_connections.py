@@ -1,7 +1,5 @@
 """Half-open connections: a host or network path fails silently, and at least one side does not notice."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

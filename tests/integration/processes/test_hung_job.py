@@ -1,7 +1,5 @@
 """An operator follows the health check's hint for a hung job."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The connection is lost at each point of the transaction that saves outcomes and claims jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from testproject.lab.proxy import Proxy

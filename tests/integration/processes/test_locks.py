@@ -1,7 +1,5 @@
 """External locks, such as a manual transaction or an index build, do not cost leases or block unrelated jobs."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Uncertain commits: the worker does not receive the reply to a claim or to saving an outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from urllib.parse import parse_qs, urlsplit

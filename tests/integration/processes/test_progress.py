@@ -1,7 +1,5 @@
 """Progress reported by sync and async jobs is saved to the database, in both pools."""
 
-from __future__ import annotations
-
 from unittest.mock import ANY
 
 import pytest

@@ -1,7 +1,5 @@
 """Deploys that remove or add a task while it has a backlog of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator revokes the lease of a job whose worker is still running."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue import operations

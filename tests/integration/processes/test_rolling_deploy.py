@@ -1,7 +1,5 @@
 """Rolling deploys and rollbacks, in which workers run different versions of the tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules under real workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.harness import TASKS, ProcessHarness

@@ -1,7 +1,5 @@
 """Workflows with real workers: large groups, many concurrent groups, and a killed worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.harness import LEASE, ProcessHarness

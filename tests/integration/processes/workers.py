@@ -1,7 +1,5 @@
 """Helpers that start workers behind a proxy, or with a given pool."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """Tasks that are workflow steps or that enqueue workflows."""
 
-from __future__ import annotations
-
 from django_pgqueue import JobContext, chain, group, task
 from django_pgqueue.tasks.workflows import Workflow
 

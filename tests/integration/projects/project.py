@@ -1,7 +1,5 @@
 """A project that `django-admin startproject` creates, with settings that owe nothing to the test project."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Threads with separate database connections that simulate concurrent workers."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A state machine of worker and operator actions, which compares the database with the reference model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

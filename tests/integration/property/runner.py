@@ -1,7 +1,5 @@
 """Run a Hypothesis state machine on several database connections."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compare random graphs that grow, fail, and are cancelled, retried, deleted and pruned with the reference model."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from datetime import timedelta

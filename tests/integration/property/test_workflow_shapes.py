@@ -1,7 +1,5 @@
 """Check the results and the admin's stages of random nested workflows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

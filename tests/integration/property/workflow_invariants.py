@@ -1,7 +1,5 @@
 """Tasks, strategies, snapshots and invariants for the workflow property tests."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The rules come from docs/topics/workflows.md. The model never reads the queue's dependencies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import count

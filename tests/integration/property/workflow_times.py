@@ -4,8 +4,6 @@ The rules come from docs/topics/workflows.md and docs/howto/managing-jobs.md. Th
 reads a job's times, so it notices if the queue loses one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tests.integration.property.workflow_invariants import (

@@ -1,7 +1,5 @@
 """Operations race with workers, enqueues and each other. Each job has exactly one winner."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Two workers that process the same schedule concurrently enqueue one job per occurrence."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 

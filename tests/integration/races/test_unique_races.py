@@ -1,7 +1,5 @@
 """Under concurrency, each unique key belongs to one job and no statement violates the unique index."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

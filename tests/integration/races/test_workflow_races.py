@@ -1,7 +1,5 @@
 """A job is unblocked exactly once when its last two prerequisites finish concurrently."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

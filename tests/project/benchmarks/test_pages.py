@@ -1,7 +1,5 @@
 """Tests for the benchmark results in the README and the documentation."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.publish import PUBLISHED_RESULTS, render_files

@@ -1,7 +1,5 @@
 """Fixtures that provide the shop project in which the documentation's examples run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Build the documentation with Sphinx."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

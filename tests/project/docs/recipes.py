@@ -3,8 +3,6 @@
 Tests use this module through the `open_recipe` fixture in conftest.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

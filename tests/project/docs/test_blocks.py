@@ -1,7 +1,5 @@
 """Every code block in the README and the documentation is executed, or is skipped with a reason."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The script in the guide to migrating from django-tasks-db, run against the real package."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

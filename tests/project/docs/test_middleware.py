@@ -1,7 +1,5 @@
 """The examples and recipes in the middleware guide work, with the real django-tenants and Sentry SDK."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The documentation builds, its links resolve, and its reference matches the code."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The progress bar recipe works. The tests use the shop's copy, which must be the same as the page's."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Follow docs/tutorial/quickstart.md in a new project, as a reader would."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The examples in the recipes have the documented results."""
 
-from __future__ import annotations
-
 import json
 import re
 from email import message_from_bytes, policy

@@ -1,7 +1,5 @@
 """The recipes keep their promises in real workers, also when a worker is stopped, killed or paused."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The names that the stability policy lists exist, and the examples import only those names."""
 
-from __future__ import annotations
-
 import re
 from pkgutil import resolve_name
 

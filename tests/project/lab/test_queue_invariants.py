@@ -1,7 +1,5 @@
 """Each of the queue's invariants detects its violations, and accepts valid states."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that another user cannot hijack the server's predictably named socket directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

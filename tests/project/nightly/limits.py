@@ -6,8 +6,6 @@ exit code is 1 if a key stalls or exceeds its limit.
 Run `python -m tests.project.nightly.limits`. PGQUEUE_SOAK_SECONDS sets the duration (default: 600).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Run `python -m tests.project.nightly.wine [PYTEST_OPTION ...]`, with `wine` and 
 code is pytest's. Wine is slow under load, so run it alone.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

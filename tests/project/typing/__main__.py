@@ -4,8 +4,6 @@ Both run with and without django-stubs, and mypy also runs with its Django plugi
 needed.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

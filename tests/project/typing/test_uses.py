@@ -1,7 +1,5 @@
 """Runtime checks of the sample code that `python -m tests.project.typing` type-checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from . import uses

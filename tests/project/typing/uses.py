@@ -1,7 +1,5 @@
 """Sample code for type checkers, which must report each statement in `invalid_usage` and nothing else."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import assert_type
 

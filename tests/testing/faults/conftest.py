@@ -1,7 +1,5 @@
 """Fixtures for the fault injection tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from testproject.shop.models import Order

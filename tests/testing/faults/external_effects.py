@@ -1,7 +1,5 @@
 """Tasks with side effects outside the database, and a fake service that deduplicates requests by key."""
 
-from __future__ import annotations
-
 import uuid
 
 from django.core.mail import EmailMessage

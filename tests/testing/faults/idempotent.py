@@ -1,7 +1,5 @@
 """Idempotent tasks, each of which uses a different technique to tolerate injected faults."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Non-idempotent tasks, each with one realistic bug that duplicates or loses a write after a fault."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from datetime import date, timedelta

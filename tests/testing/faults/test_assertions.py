@@ -1,7 +1,5 @@
 """Tests that assert_idempotent() passes for idempotent tasks and fails for the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the hint that `assert_idempotent()` gives when the rows differ after a fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue import task

@@ -1,7 +1,5 @@
 """Tests that injection points are labelled with the API call that the task made, not its internal SQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.compat import Task

@@ -1,7 +1,5 @@
 """Tests for the comparison of `mail.outbox` in the fault assertions."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Tests for the `observe` and `rows` arguments of the fault injection helpers."""
 
-from __future__ import annotations
-
 import pytest
 from django.core import mail
 

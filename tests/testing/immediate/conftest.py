@@ -1,7 +1,5 @@
 """Fixtures that make ImmediateBackend the default task backend."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """A task that records its calls, for the tests of ImmediateBackend."""
 
-from __future__ import annotations
-
 from django_pgqueue import task
 
 RUNS: list[object] = []

@@ -1,7 +1,5 @@
 """Tests for waiting on and cancelling unfinished jobs under ImmediateBackend."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for workflows under ImmediateBackend."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that jobs of unknown tasks are postponed, and fail only after a grace period."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from io import StringIO

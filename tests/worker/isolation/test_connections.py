@@ -1,7 +1,5 @@
 """Tests for cleaning up database connections between jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from datetime import timedelta

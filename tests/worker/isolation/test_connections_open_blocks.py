@@ -1,7 +1,5 @@
 """Tests that generators leaked by a job are closed on its thread before the next job starts, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Tests that reused connections are reset between jobs and keep their configured settings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """A slot's jobs share its caches and task backends. `integration/projects/test_surroundings.py` compares the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import gc

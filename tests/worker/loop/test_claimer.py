@@ -1,7 +1,5 @@
 """Tests for recovering claims whose response was lost."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

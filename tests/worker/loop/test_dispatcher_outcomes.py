@@ -1,7 +1,5 @@
 """Tests for the dispatcher's transaction, and how it handles accepted, rejected and locked outcomes."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

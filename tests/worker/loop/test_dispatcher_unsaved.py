@@ -1,7 +1,5 @@
 """Tests for rows that cannot be updated because a trigger raises an unknown SQLSTATE."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

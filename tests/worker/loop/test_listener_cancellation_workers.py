@@ -1,7 +1,5 @@
 """Tests for cancelling running jobs in worker processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue import operations

@@ -1,7 +1,5 @@
 """Tests for the timing of the worker loop's polling."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

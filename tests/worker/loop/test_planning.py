@@ -1,7 +1,5 @@
 """Tests for deciding which jobs to claim, and how many."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

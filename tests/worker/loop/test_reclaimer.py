@@ -1,7 +1,5 @@
 """Tests for reclaiming or finishing jobs with expired leases."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests for how queues and rate limits share a worker's slots. The tests end the jobs and move the clock."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

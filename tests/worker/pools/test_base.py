@@ -1,7 +1,5 @@
 """Tests for the job execution code shared by all pools."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.harness import ProcessHarness

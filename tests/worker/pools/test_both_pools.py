@@ -1,7 +1,5 @@
 """Tests for behavior that is the same in the thread pool and the process pool."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for signal handling, isolation and cleanup of child processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 

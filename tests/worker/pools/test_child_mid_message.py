@@ -1,7 +1,5 @@
 """Tests for partial and invalid messages from child processes, and for pool thread crashes."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from contextlib import suppress

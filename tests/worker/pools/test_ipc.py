@@ -1,7 +1,5 @@
 """Tests for child processes that fork, hang, crash or fail to start."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

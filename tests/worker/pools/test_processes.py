@@ -1,7 +1,5 @@
 """Tests for crash isolation and child replacement in the process pool."""
 
-from __future__ import annotations
-
 import os
 import signal
 import textwrap

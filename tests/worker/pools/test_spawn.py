@@ -1,7 +1,5 @@
 """Tests that child processes do not outlive their worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Tests for the limits at which a process is recycled."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_pgqueue.worker.pools.spawn import ProcessRecycleLimits, get_process_memory_mb

@@ -1,7 +1,5 @@
 """Tests for slot accounting and job scheduling in the thread pool."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

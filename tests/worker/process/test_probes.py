@@ -1,7 +1,5 @@
 """Tests for the health endpoints, the health file and the documented probes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the probe HTTP server, including slow clients and errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

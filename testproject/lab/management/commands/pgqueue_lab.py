@@ -1,7 +1,5 @@
 """`manage.py pgqueue_lab`: prove the queue's guarantees on a disposable database, and keep the evidence."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import IO, Any, cast

@@ -1,7 +1,5 @@
 """A pytest plugin that runs a share of Celery's tests against an external worker, and records their outcomes."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

@@ -7,8 +7,6 @@ listed host, and its port then stops replying. The exit code is 1 if any check f
 Run `.ci/nightly patroni`, which installs the programs. All logs are copied to `build/patroni`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs three Patroni nodes, etcd, HAProxy and PgBouncer on the loopback interface. Linux only."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ Run `python -m tests.project.nightly.wagtail_site`. The site uses the current Py
 exit code is 1 if a task does not finish or does not have its expected effect.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

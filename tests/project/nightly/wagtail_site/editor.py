@@ -1,7 +1,5 @@
 """Edit content through the Wagtail admin and check that the worker runs the resulting tasks."""
 
-from __future__ import annotations
-
 import io
 from datetime import timedelta
 from pathlib import Path
