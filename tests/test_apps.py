@@ -49,7 +49,6 @@ def test_schedule_sync_is_skipped_on_reverse_migration_or_missing_table(
     assert not [record for record in caplog.records if record.name == "django_pgqueue"]
 
 
-@pytest.mark.essential
 def test_schedule_name_conflict_is_logged_and_migrate_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -54,7 +54,6 @@ def run_worker(*flags: str) -> None:
     call_command("runworker", "--batch", *flags, verbosity=0)
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("example", [email_users, email_users_with_context, email_with_options])
 def test_djangos_documentation_example_runs_unchanged(example) -> None:
@@ -83,7 +82,6 @@ def test_priority_and_queue_can_be_overridden_at_enqueue() -> None:
     assert (result.task.priority, result.task.queue_name) == (10, "reports")
 
 
-@pytest.mark.essential
 def test_backend_supports_all_django_tasks_features() -> None:
     backend = task_backends["default"]
     assert isinstance(backend, PgQueueBackend)
@@ -217,7 +215,6 @@ def test_rollback_on_queue_database_discards_job(two_backends) -> None:
     assert Job.objects.using("other").count() == 0
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_worker_runs_only_jobs_of_selected_backend(two_backends) -> None:
     near, far = shout.enqueue("near"), shout.using(backend="far").enqueue("far")

@@ -9,7 +9,7 @@ from tests.support.jobs import claim_one, new_job
 from tests.support.leases import build_job_context
 from tests.worker.tasks import add
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize(

@@ -174,7 +174,6 @@ def delete_files(paths: list[str], *, order_id: int) -> list[Any]:
     return [paths, order_id]
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_tuple_enqueued_on_commit_arrives_as_list() -> None:
     order = Order.objects.create(number="1", amount=1)

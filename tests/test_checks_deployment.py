@@ -54,7 +54,6 @@ def override_server_settings(monkeypatch: pytest.MonkeyPatch) -> Any:
     return change
 
 
-@pytest.mark.essential
 def test_valid_deployment_has_no_warnings(worker_role: None) -> None:
     assert check_production_settings() == []
     assert run_server_checks() == []

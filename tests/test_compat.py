@@ -8,7 +8,7 @@ from django_pgqueue import task
 from django_pgqueue.testing import assert_enqueued, assert_idempotent, run_jobs
 from testproject.shop.models import Order
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat]
+pytestmark = pytest.mark.compat
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

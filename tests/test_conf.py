@@ -16,8 +16,6 @@ from django_pgqueue.conf import (
     parse_backend_options,
 )
 
-pytestmark = pytest.mark.essential
-
 SECOND = timedelta(seconds=1)
 
 

@@ -14,8 +14,6 @@ from django_pgqueue.conf import Options, parse_backend_options
 from django_pgqueue.management.worker_options import add_worker_arguments, build_worker_settings
 from django_pgqueue.worker.options import WorkerSettings
 
-pytestmark = pytest.mark.essential
-
 SHARED_BOUNDS = {
     "lease": constants.LEASE,
     "timeout": constants.TIMEOUT,

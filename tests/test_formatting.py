@@ -6,8 +6,6 @@ import pytest
 
 from django_pgqueue.formatting import format_duration
 
-pytestmark = pytest.mark.essential
-
 
 @pytest.mark.parametrize(
     ("seconds", "text"),

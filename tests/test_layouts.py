@@ -114,7 +114,6 @@ def finish(result):
     return result.return_value
 
 
-@pytest.mark.essential
 @pytest.mark.usefixtures("each_backend")
 @pytest.mark.parametrize(
     "enqueue",

@@ -131,7 +131,6 @@ UNSUPPORTED_VALUES = [
 ]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("value", UNSUPPORTED_VALUES, ids=lambda value: type(value).__name__)
 def test_unsupported_type_error_names_location_and_type(value):
     """The error is a TypeError that starts with the same message as in `django.tasks`."""
@@ -166,7 +165,6 @@ NORMALISED = {
 }
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", NORMALISED)
 def test_values_are_normalized_like_django_tasks(kind):
@@ -279,7 +277,6 @@ def test_circular_structure_is_invalid():
         encode_result({"a": circle})
 
 
-@pytest.mark.essential
 def test_payload_size_limit_counts_bytes():
     assert len(encode_payload(["x" * (MAX_PAYLOAD_BYTES - 100)], {})) < MAX_PAYLOAD_BYTES
     for text in ("x" * MAX_PAYLOAD_BYTES, "é" * (MAX_PAYLOAD_BYTES // 2), "🙂" * (MAX_PAYLOAD_BYTES // 4)):

@@ -21,7 +21,6 @@ def greet(name: str) -> None:
     """Do nothing."""
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_chained_headers_merge_and_later_values_win() -> None:
     tenant_task = greet.using(headers={"tenant": 42, "region": "eu"})

@@ -10,8 +10,6 @@ from django.tasks.signals import task_finished
 from django_pgqueue import signals
 from django_pgqueue.signals import send_signal
 
-pytestmark = pytest.mark.essential
-
 
 def test_system_exit_in_receiver_is_suppressed_and_logged(caplog) -> None:
     signal = Signal()

@@ -12,7 +12,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.tasks.workflows import Workflow
 from django_pgqueue.testing import run_jobs
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 MIB = 1024**2
 
 

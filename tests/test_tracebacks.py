@@ -18,8 +18,6 @@ from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
 from django_pgqueue.tracebacks import format_exception_as_text, format_plain_stack
 
-pytestmark = pytest.mark.essential
-
 
 @task(max_attempts=1)
 def fail() -> None:

@@ -33,7 +33,6 @@ def get(*, user: Any = None, authorization: str | None = None, token: str | None
     return MetricsView.as_view(token=token)(request)  # type: ignore[return-value]
 
 
-@pytest.mark.essential
 def test_valid_token_returns_metrics() -> None:
     Job.objects.create(task="shop.tasks.send", queue="emails")
     response = get(authorization="Bearer s3cret")
@@ -59,7 +58,6 @@ def test_missing_or_invalid_token_returns_401(authorization: str | None, token: 
     assert b"pgqueue_" not in response.content
 
 
-@pytest.mark.essential
 def test_staff_need_the_permission_to_view_jobs() -> None:
     user = User.objects.create(username="anna", is_staff=True)
     assert get(user=user).status_code == 401

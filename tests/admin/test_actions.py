@@ -86,7 +86,6 @@ def test_run_now_changes_only_scheduled_jobs(
     assert changed == {"scheduled"}
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("button_name", "state", "after"),
     [("retry", "failed", "ready"), ("cancel", "ready", "cancelled"), ("run_now", "scheduled", "ready")],
@@ -276,7 +275,6 @@ def test_actions_work_with_atomic_requests(
     assert Job.objects.get(pk=fine.pk).state == "ready"
 
 
-@pytest.mark.essential
 def test_move_prompts_for_priority_and_applies_it(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job("ready")
     page = superuser_client.post(JOBS, {"action": "move_jobs", "_selected_action": job.pk})

@@ -185,7 +185,6 @@ def test_delete_skips_and_reports_locked_job(
     assert list(Job.objects.all()) == [held]
 
 
-@pytest.mark.essential
 def test_only_selected_jobs_are_deleted(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:

@@ -44,7 +44,6 @@ def test_cancel_skips_a_job_that_started_if_the_tab_has_no_running_jobs(
     assert Job.objects.filter(state="cancelled").count() == 1
 
 
-@pytest.mark.essential
 def test_checked_job_that_has_left_the_tab_is_skipped(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:

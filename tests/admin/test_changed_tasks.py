@@ -60,7 +60,6 @@ def get_shown(client: Client) -> set[str]:
     return shown
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("path", [renamed.module_path, collecting.module_path, REMOVED])
 def test_password_stays_hidden_after_its_task_changes(superuser_client: Client, path: str) -> None:
     sign_up.enqueue("ada@example.com", "hunter2")

@@ -53,7 +53,6 @@ def test_charts_combine_all_queues_for_selected_period(superuser_client: Client,
     ]
 
 
-@pytest.mark.essential
 def test_bars_are_stacked_and_scaled_to_axis() -> None:
     points = [make_point(60, done=999), make_point(59, done=5), make_point(0, done=10, failed=8)]
     chart, _ = build_charts(points, CHART_PERIODS["hour"], until=NOON)

@@ -45,7 +45,6 @@ def test_count_equals_the_jobs_changed(
     assert Event.objects.filter(job_id__gt=0).count() == count
 
 
-@pytest.mark.essential
 def test_action_that_changes_nothing_only_says_why(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("done")
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", **SELECT_ALL}, follow=True)

@@ -29,7 +29,6 @@ def nonce_in_context(settings: Any) -> None:
     settings.TEMPLATES = templates
 
 
-@pytest.mark.essential
 def test_dashboard_resources_have_the_nonce(nonce_in_context: None, superuser_client: Client) -> None:
     page = superuser_client.get("/admin/django_pgqueue/").content.decode()
     tags = [tag for tag in RESOURCE.findall(page) if "django_pgqueue/" in tag]

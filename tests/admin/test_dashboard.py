@@ -42,7 +42,6 @@ def unserved_job():
     return job
 
 
-@pytest.mark.essential
 def test_dashboard_shows_problems_with_links(client, unserved_job, make_job):
     running = make_job("running", queue="emails")
     client.force_login(User.objects.create_superuser("root"))

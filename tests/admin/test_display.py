@@ -27,7 +27,6 @@ def now(monkeypatch: pytest.MonkeyPatch) -> datetime:
     return moment
 
 
-@pytest.mark.essential
 def test_age_column_depends_on_job_state(superuser_client: Client, make_job: MakeJob, now: datetime) -> None:
     waiting = make_job("ready", enqueued_at=now - timedelta(minutes=5), run_after=now - timedelta(days=1))
     due = make_job("scheduled", run_after=now + timedelta(hours=2, seconds=29))
@@ -40,7 +39,6 @@ def test_age_column_depends_on_job_state(superuser_client: Client, make_job: Mak
     assert get_row_cells(page, ended)["age"] == "finished 2 d 3 h ago"
 
 
-@pytest.mark.essential
 def test_job_list_shows_attempt_and_lease_details(
     superuser_client: Client, make_job: MakeJob, now: datetime
 ) -> None:

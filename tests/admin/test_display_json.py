@@ -11,7 +11,6 @@ from tests.admin.paths import JOBS
 MakeJob = Callable[..., Job]
 
 
-@pytest.mark.essential
 def test_values_under_secret_names_are_hidden_on_page_and_download(
     superuser_client: Client, make_job: MakeJob
 ) -> None:

@@ -49,7 +49,6 @@ def test_form_shows_the_signature_and_the_first_paragraph(superuser_client: Clie
     assert not Job.objects.exists()
 
 
-@pytest.mark.essential
 def test_enqueueing_records_the_user_and_opens_the_job(superuser_client: Client) -> None:
     response = post(superuser_client, ENQUEUE, order_id=4711)
     job, entry = Job.objects.get(), LogEntry.objects.get()

@@ -61,7 +61,6 @@ def xss_job(make_job: MakeJob) -> Job:
     return job
 
 
-@pytest.mark.essential
 def test_data_is_escaped_on_every_page(superuser_client: Client, xss_job: Job) -> None:
     pages = [
         superuser_client.get(url)

@@ -33,7 +33,6 @@ def test_job_page_shows_lines_only_to_users_who_may_view_failures(
     assert "&gt;line" not in make_staff_client("view_job").get(url).content.decode()
 
 
-@pytest.mark.essential
 def test_failure_page_shows_lines(failure: Failure, make_staff_client: Callable[..., Client]) -> None:
     url = reverse(f"{FAILURES}_change", args=[failure.pk])
     assert "second &lt;b&gt;line" in make_staff_client("view_failure").get(url).content.decode()

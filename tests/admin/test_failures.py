@@ -45,7 +45,6 @@ def get_retry_urls(page: Any) -> list[str]:
             if "retry" in url]  # fmt: skip
 
 
-@pytest.mark.essential
 def test_failures_are_grouped_by_task_and_exception(superuser_client: Client, outage: list[Job]) -> None:
     page = superuser_client.get(GROUPS)
     groups = [

@@ -15,7 +15,6 @@ from tests.monitoring.overview import add_worker
 MakeJob = Callable[..., Job]
 
 
-@pytest.mark.essential
 def test_jobs_are_filtered_by_state_and_queue(superuser_client: Client, make_job: MakeJob) -> None:
     wanted = make_job("failed", queue="mail")
     make_job("failed", queue="other")
@@ -89,7 +88,6 @@ def test_age_filter_matches_the_age_shown_in_the_job_list(
     assert len(listed(superuser_client, "age=what")) == 6
 
 
-@pytest.mark.essential
 def test_worker_filter_lists_jobs_in_any_state(superuser_client: Client, make_job: MakeJob) -> None:
     """The filter matches only the worker that claimed the job most recently."""
     mine = [make_job("running", worker_ids=["b", "a"]), make_job("running", worker_ids=["a"])]

@@ -174,7 +174,6 @@ def test_pages_have_nothing_to_edit_or_save(superuser_client: Client, make_job: 
     assert not re.search(r'<(input|select|textarea)[^>]*name="(state|task|queue|generation)', page)
 
 
-@pytest.mark.essential
 def test_failed_job_page_shows_latest_traceback_above_the_timeline(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
@@ -196,7 +195,6 @@ def test_failed_job_page_shows_latest_traceback_above_the_timeline(
     assert not re.search(r"Unique key|Expires at|Result|Higher priorities|:\d\d\.\d", text)
 
 
-@pytest.mark.essential
 def test_list_and_detail_pages_show_job_progress(superuser_client: Client, make_job: MakeJob) -> None:
     progress = {"generation": 1, "fraction": 0.4, "note": "rows <read>"}
     job = make_job("running", generation=1, worker_ids=["A"], progress=progress)

@@ -16,7 +16,6 @@ from tests.admin.paths import JOBS
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_chart_of_reclaimed_job_shows_the_attempt_that_lost_its_lease(superuser_client: Client) -> None:
     job_id = new_job()

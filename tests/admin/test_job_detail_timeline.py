@@ -5,7 +5,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-import pytest
 from django.test import Client
 from django.utils import timezone
 
@@ -27,7 +26,6 @@ def get_timeline_titles(page: Any) -> list[str]:
     return [event.title for event in page.context["timeline"]]
 
 
-@pytest.mark.essential
 def test_timeline_lists_job_history_in_chronological_order(
     superuser_client: Client, make_job: MakeJob
 ) -> None:

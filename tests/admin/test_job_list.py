@@ -34,7 +34,6 @@ def get_tab_counts(client: Client, **filters: str) -> dict[str, str]:
     return {tab.label: tab.count for tab in tabs if tab.count not in ("", "0")}
 
 
-@pytest.mark.essential
 def test_list_shows_shortened_and_redacted_arguments(superuser_client: Client, make_job: MakeJob) -> None:
     job = make_job(payload=build_payload(42, "x" * 500, to=[None], token="hunter2"))
     cell = get_row_cells(superuser_client.get(JOBS), job)["task_summary"].replace("&quot;", '"')
@@ -101,7 +100,6 @@ def test_search_matches_every_word_and_quoted_phrase(
         assert search_jobs(superuser_client, term) == []
 
 
-@pytest.mark.essential
 def test_searching_for_a_number_finds_exact_job_id_or_argument(
     superuser_client: Client, make_job: MakeJob
 ) -> None:
@@ -192,7 +190,6 @@ def test_capped_job_counts_are_shown_with_a_plus_sign(
     assert get_tab_counts(superuser_client) == {**others, "ready": "4", "unfinished": "4+", "All": "4+"}
 
 
-@pytest.mark.essential
 def test_jobs_are_sorted_by_the_duration_that_is_shown(superuser_client: Client, make_job: MakeJob) -> None:
     done, running, failed, cancelled = (
         make_job(state, last_attempted_at=timezone.now() - timedelta(hours=hours)).pk

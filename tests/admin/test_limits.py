@@ -36,7 +36,6 @@ def get_job_page_text(client: Client, job: Job) -> str:
     return get_page_text(client.get(f"{JOBS}{job.pk}/change/"))
 
 
-@pytest.mark.essential
 def test_list_shows_effective_limit_and_job_counts(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3, by="anna")
     LimitState.objects.update(tokens=5)

@@ -38,7 +38,6 @@ def test_navigation_omits_lists_without_view_permission(make_staff_client):
     assert read_navigation(make_staff_client("view_worker"), "worker/") == "Dashboard [Workers]"
 
 
-@pytest.mark.essential
 def test_admin_index_links_to_dashboard_only_for_permitted_users(make_staff_client):
     client, entry = make_staff_client("view_worker"), f"{APP}dashboard/"
     assert entry in client.get("/admin/").content.decode()

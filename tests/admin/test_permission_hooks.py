@@ -40,7 +40,6 @@ def create_worker(name: str = "w") -> Worker:
     return Worker.objects.create(id=name, host="h", pid=1, concurrency=1)
 
 
-@pytest.mark.essential
 def test_job_that_view_hook_refuses_cannot_be_downloaded(
     superuser_client: Client, make_job: MakeJob, refuse: Refuse
 ) -> None:

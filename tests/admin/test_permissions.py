@@ -183,7 +183,6 @@ def test_superuser_cannot_delete_history_or_worker_records(
     assert [model.objects.count() for model in (Failure, Rejection, Worker)] == [1] * 3
 
 
-@pytest.mark.essential
 def test_staff_without_permissions_get_403(make_staff_client: Staff, make_job: MakeJob) -> None:
     client = make_staff_client()
     job = make_job()

@@ -44,7 +44,6 @@ def get_listed_summary(client: Client) -> str:
     return unescape(get_row_cells(page, Job.objects.get())["task_summary"])
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("times", "state"), [(1, "scheduled"), (2, "ready"), (3, "blocked"), (MAX_HISTORY_ROWS + 2, "scheduled")]
 )

@@ -30,7 +30,6 @@ def is_paused(name: str) -> bool:
     return operations.queue_status([name])[0].is_paused
 
 
-@pytest.mark.essential
 def test_queue_without_database_row_can_be_listed_paused_and_resumed(
     make_staff_client: Staff, make_job: Callable[..., Job]
 ) -> None:

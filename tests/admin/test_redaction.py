@@ -31,7 +31,6 @@ option session_count obsession primary_key idempotency-key cacheKey expansion se
 """
 
 
-@pytest.mark.essential
 def test_secret_names_are_detected() -> None:
     assert [name for name in SECRET_NAMES.split() if not is_secret(name)] == []
 
@@ -54,7 +53,6 @@ def test_at_sign_after_the_host_is_not_redacted(url: str) -> None:
     assert redact_secrets(url) == url
 
 
-@pytest.mark.essential
 def test_passwords_in_urls_are_redacted() -> None:
     redacted = redact_secrets(
         ["see postgres://shop:hunter2@db/shop and redis://:p@ss@cache:6379/0", "https://a:80/b@c"]

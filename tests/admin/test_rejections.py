@@ -4,7 +4,6 @@ import re
 from collections.abc import Callable
 from datetime import timedelta
 
-import pytest
 from django.test import Client
 from django.utils import timezone
 
@@ -17,7 +16,6 @@ BASE = "/admin/django_pgqueue/"
 MakeJob = Callable[..., Job]
 
 
-@pytest.mark.essential
 def test_rejected_completions_are_counted_and_linked(superuser_client: Client, make_job: MakeJob) -> None:
     job, other = make_job("done"), make_job("done")
     for action in ("complete", "fail", "renew", "fence"):

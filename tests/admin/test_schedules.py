@@ -47,7 +47,6 @@ def test_schedule_list_shows_next_run_with_constant_query_count(superuser_client
     assert len(capture_queries(superuser_client, SCHEDULES)) == before
 
 
-@pytest.mark.essential
 def test_schedule_page_shows_upcoming_runs_and_last_job(
     superuser_client: Client, make_job: Callable[..., Job]
 ) -> None:
@@ -62,7 +61,6 @@ def test_schedule_page_shows_upcoming_runs_and_last_job(
     assert f"{job.pk} (deleted)" in get_page_text(superuser_client.get(get_schedule_url(schedule)))
 
 
-@pytest.mark.essential
 def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
     client = make_staff_client("view_schedule", "add_schedule")
     data = build_form_data(
@@ -184,7 +182,6 @@ def test_schedule_declared_in_code_is_only_partly_editable(superuser_client: Cli
     assert not Schedule.objects.exists()
 
 
-@pytest.mark.essential
 def test_schedules_are_disabled_enabled_and_run_from_the_list(superuser_client: Client) -> None:
     create_schedule()
     create_schedule("gone", task=f"{__name__}.gone")

@@ -31,7 +31,6 @@ def build_payload(secret: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("secret", ["hunter2", LARGE], ids=["small", "large"])
 def test_pages_and_search_reveal_only_the_other_arguments(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, secret: str

@@ -129,7 +129,6 @@ def test_custom_admin_site_works_with_only_one_model_registered(
         assert get_linked_models(urls) == {model._meta.model_name}
 
 
-@pytest.mark.essential
 def test_actions_on_custom_admin_site_redirect_within_that_site(
     superuser_client: Client, incident: Job, second_site: Callable[..., None]
 ) -> None:

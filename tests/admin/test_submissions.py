@@ -33,7 +33,6 @@ def submit_twice(client: Client, url: str, data: dict[str, Any]) -> list[str]:
     return get_messages(client.get(second["Location"]))
 
 
-@pytest.mark.essential
 def test_each_enqueue_form_creates_one_job(superuser_client: Client) -> None:
     for count in (1, 2):
         messages = submit_twice(superuser_client, ENQUEUE, get_form_data(superuser_client.get(ENQUEUE)))

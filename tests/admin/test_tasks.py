@@ -29,7 +29,6 @@ def get_listed_jobs(client: Client, url: str) -> list[Job]:
     return list(client.get(url).context["cl"].result_list)
 
 
-@pytest.mark.essential
 def test_page_names_slower_task_and_task_with_most_worker_time(superuser_client: Client) -> None:
     record_slow_deploy()
     record_attempts("", [1], seconds=1)

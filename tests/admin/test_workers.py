@@ -4,7 +4,6 @@ import re
 from collections.abc import Callable
 from datetime import timedelta
 
-import pytest
 from django.contrib.admin.models import LogEntry
 from django.test import Client
 from django.utils import timezone
@@ -16,7 +15,6 @@ from tests.admin.helpers import get_form_data, get_page_text
 BASE = "/admin/django_pgqueue/"
 
 
-@pytest.mark.essential
 def test_worker_list_shows_alive_dead_or_draining_status(superuser_client: Client, db: None) -> None:
     old = timezone.now() - timedelta(minutes=10)
     Worker.objects.create(id="fresh", host="h", pid=12345, concurrency=4, running=3)

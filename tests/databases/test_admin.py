@@ -69,7 +69,6 @@ def test_dashboard_suggests_a_worker_for_its_database(admin_client):
     )
 
 
-@pytest.mark.essential
 def test_job_page_shows_the_job_of_the_database_in_the_url(admin_client, job_id):
     for alias in ALIASES:
         assert f"tenant-{alias}" in admin_client.get(f"{APP}job/{job_id}/change/?database={alias}").text

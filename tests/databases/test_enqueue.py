@@ -16,7 +16,6 @@ def count_rows(model):
     return [model.objects.using(alias).count() for alias in ALIASES]
 
 
-@pytest.mark.essential
 def test_form_enqueues_in_the_database_in_the_url(admin_client):
     url = f"{JOBS}enqueue/?task={echo.module_path}&database=other"
     assert admin_client.post(url, {"kwargs": '{"text": "a"}'}).url.endswith("/change/?database=other")

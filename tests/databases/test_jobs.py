@@ -62,7 +62,6 @@ def test_cancel_changes_only_the_job_in_its_own_database(result, cancel):
     assert get_states() == [["ready"], ["cancelled"]]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("is_listed", [True, False])
 def test_result_is_refreshed_from_its_own_database(result, settings, is_listed):
     if not is_listed:
@@ -130,7 +129,6 @@ def test_lazy_results_are_loaded_from_their_own_database(enqueue):
     assert (results[0].args, results[0].database) == (["other"], "other")
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("parent", [tasks.enqueue_child, tasks.aenqueue_child])
 def test_jobs_enqueued_by_a_job_stay_in_its_database(parent):
     with shard("other"):
@@ -208,7 +206,6 @@ def test_commands_require_the_database_option(command):
         call_command(*command.split())
 
 
-@pytest.mark.essential
 def test_command_changes_the_job_in_the_given_database(result):
     call_command("pgqueue", "jobs", "cancel", result.id, database="other", stdout=StringIO())
     assert get_states() == [["ready"], ["cancelled"]]

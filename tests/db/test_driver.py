@@ -65,7 +65,6 @@ def run_with_prepared_statements(work: Callable[[], Any]) -> Any:
     return DatabaseThread(body).result()
 
 
-@pytest.mark.essential
 def test_invalidated_prepared_statement_is_prepared_again_outside_transaction(add_column: AddColumn) -> None:
     def work() -> list[int]:
         widths = [read(), read()]

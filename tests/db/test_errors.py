@@ -34,7 +34,6 @@ def test_error_in_sql_statement_does_not_count_as_database_outage(statement: str
     assert not is_transient_error(caught.value)
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     "state", ["08006", "25006", "40001", "40P01", "53100", "55P03", "57P01", "57XYZ", "58030"]

@@ -116,7 +116,6 @@ def use_the_orm() -> None:
     assert connection.is_usable()
 
 
-@pytest.mark.essential
 def test_orm_statements_leave_session_unchanged() -> None:
     assert not changes_session(use_the_orm)
 

@@ -64,7 +64,6 @@ def test_network_timeout_is_derived_from_lease_duration(lease: float, expected: 
     assert min(keepalives.values()) > 0
 
 
-@pytest.mark.essential
 def test_worker_applies_postgresql_session_settings_to_job_connections() -> None:
     with configure_worker_connections(lease=LEASE, name="pgqueue w job"):
         assert get_setting("client_connection_check_interval") == "2s"
@@ -213,7 +212,6 @@ def is_alive(pid: int) -> bool:
         return bool(cursor.fetchone()[0])
 
 
-@pytest.mark.essential
 def test_old_database_session_cannot_commit_after_being_terminated() -> None:
     with open_connection("the same") as before, connection.cursor() as cursor:
         before.execute("SELECT txid_current()")
@@ -241,7 +239,6 @@ def test_unrelated_database_session_with_reused_pid_is_not_terminated() -> None:
         assert is_alive(other.info.backend_pid)
 
 
-@pytest.mark.essential
 @pytest.mark.compat
 def test_newer_session_of_the_same_worker_with_reused_pid_is_not_terminated() -> None:
     name = "pgqueue w job"

@@ -19,7 +19,7 @@ from tests.support.database_faults import disconnect_at_commit
 from tests.support.jobs import LONG, claim_one, expire, new_job, new_jobs, row
 from tests.worker.batches import run_worker, succeed
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 MAX_INT32 = 2**31 - 1
 

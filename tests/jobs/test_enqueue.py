@@ -28,8 +28,6 @@ from django_pgqueue.models import Job
 from testproject.consumer import complete
 from testproject.shop.models import Order
 
-pytestmark = pytest.mark.essential
-
 WORKER = "worker-1"
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 

@@ -70,7 +70,6 @@ def test_duplicate_is_enqueued_if_original_job_starts_before_commit(
     assert announced == [Job.objects.ready().get().pk]
 
 
-@pytest.mark.essential
 def test_duplicate_is_dropped_if_original_job_is_still_waiting_at_commit() -> None:
     index.enqueue(1)
     with transaction.atomic():

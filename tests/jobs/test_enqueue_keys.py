@@ -32,7 +32,6 @@ def new_order(number: str) -> Order:
     return Order.objects.create(number=number, customer="Ada", email="ada@example.com", amount="12.50")
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_enqueueing_duplicate_does_not_break_the_callers_transaction() -> None:
     first = noop.using(unique_key="k", run_after=timedelta(hours=1)).enqueue("first")
@@ -69,7 +68,6 @@ def test_duplicate_does_not_send_task_enqueued() -> None:
     assert received == [first.id]
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_unique_key_is_held_until_job_finishes() -> None:
     unique = noop.using(unique_key="k")
@@ -128,7 +126,6 @@ def test_running_unique_job_prevents_duplicate_with_different_uniqueness_option(
     assert noop.using(unique_key="k", unique_until="start").enqueue().id == first.id
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_replace_overwrites_arguments_and_options_of_waiting_job() -> None:
     replacing = noop.using(unique_key="k", on_duplicate="replace")
@@ -222,7 +219,6 @@ def run_in_threads(number: int, work: Callable[[int], object]) -> list[object]:
         return list(pool.map(run, range(number)))
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_concurrent_enqueues_with_same_key_create_one_job() -> None:
     for iteration in range(5):

@@ -26,7 +26,7 @@ from tests.support.concurrency import session
 from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs
 from tests.support.leases import build_job_context
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 CHANGES = {
     "generation": {"generation": F("generation") + 1},

@@ -14,7 +14,7 @@ from testproject import consumer
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row, save_outcome_batch
 from tests.support.writes import OUTCOME_WRITES, complete, fail, release
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_job_stays_running_if_its_completion_is_rolled_back(lease):

@@ -17,7 +17,7 @@ from testproject import consumer
 from tests.support.jobs import claim_one, expire_and_reclaim, new_jobs, row, save_outcome_batch
 from tests.support.writes import complete, fail, fail_and_retry, release, snooze
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 HOUR = timedelta(hours=1)
 ERROR = tracebacks.format_exception_as_text(ValueError("boom"))

@@ -37,7 +37,6 @@ def rewind_and_run():
     return collect_keys()
 
 
-@pytest.mark.essential
 def test_repeated_occurrences_keep_their_keys():
     create_billing()
     keys = rewind_and_run()

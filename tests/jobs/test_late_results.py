@@ -79,7 +79,6 @@ def get_states():
     return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("value", [7, None, {2: "b", 1: "a"}])
 def test_readers_and_later_steps_wait_until_the_task_returns(value):
     results, job = pause_after_block()
@@ -98,7 +97,6 @@ def test_readers_and_later_steps_wait_until_the_task_returns(value):
     assert results.last.return_value == [value]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("action", "error"),
     [("raise", "KeyError"), ("callback", "ZeroDivisionError"), ("object", "TypeError")],

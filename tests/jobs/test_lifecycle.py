@@ -10,7 +10,7 @@ from django_pgqueue.models import Failure, Job, Rejection
 from testproject import consumer
 from tests.support.jobs import claim_one, expire, new_job
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_job_is_completed_after_a_release_and_a_retry() -> None:

@@ -12,7 +12,7 @@ from django_pgqueue.models import Failure
 from testproject import consumer
 from tests.support.jobs import claim_one, expire, expire_and_reclaim, new_job, new_jobs, row
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.support.leases import LEASE_LOSS_CASES, build_claimed_job, build_job_
 from tests.support.writes import WRITES as PLAIN_WRITES
 from tests.support.writes import claim_after_failover, complete, every_write, exhaust_attempts, release
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture

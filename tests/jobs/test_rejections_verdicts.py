@@ -31,7 +31,7 @@ from tests.support.writes import (
     renew,
 )
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @every_write

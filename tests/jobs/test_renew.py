@@ -9,7 +9,7 @@ from testproject import consumer
 from tests.support.jobs import LONG, claim_one, new_job, row
 from tests.support.writes import renew
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

@@ -96,7 +96,6 @@ def test_failed_job_logs_one_error_with_traceback(logs, job, kind: str, cause: s
     assert "\n" not in record.getMessage()
 
 
-@pytest.mark.essential
 def test_retried_attempt_logs_warning_with_delay(logs) -> None:
     fail_twice.enqueue()
     run_until_all_finished()
@@ -109,7 +108,6 @@ def test_retried_attempt_logs_warning_with_delay(logs) -> None:
     assert (last.levelname, last.event, last.attempt) == ("ERROR", "failed", 2)
 
 
-@pytest.mark.essential
 def test_successful_job_logs_one_record_with_duration(logs) -> None:
     result = succeed.enqueue()
     run_worker()

@@ -98,7 +98,6 @@ def test_django_task_signals_have_the_backend_class_as_sender(received_signals) 
     assert started.last_attempted_at == finished.last_attempted_at is not None
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_retried_job_sends_task_started_twice_and_task_finished_once(received_signals, listen) -> None:
     failed: list[dict[str, Any]] = []
@@ -235,7 +234,6 @@ def lose_lease(context: JobContext) -> str:
     return "too late"
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_rejected_completion_sends_rejection_signal_instead_of_task_finished(
     listen: Listen, received_signals

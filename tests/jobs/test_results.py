@@ -64,7 +64,6 @@ def test_scheduled_job_has_ready_status() -> None:
 RUN_AFTER = datetime(2020, 2, 29, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=9)))
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     "changes",
@@ -119,7 +118,6 @@ def test_running_job_has_running_status() -> None:
     assert result.finished_at is None
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 @pytest.mark.parametrize("value", [None, 0, "", False, [], {"a": [1, None]}, "text", 1.5, [1, [2]]])
 def test_successful_job_keeps_its_return_value(value: Any) -> None:
@@ -133,7 +131,6 @@ def test_successful_job_keeps_its_return_value(value: Any) -> None:
     assert result.errors == []
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_failed_job_lists_every_error() -> None:
     result = succeed.using(max_attempts=2).enqueue()

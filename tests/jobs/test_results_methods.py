@@ -27,7 +27,6 @@ with_db = pytest.mark.django_db
 with_transactional_db = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 @with_transactional_db
 def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
     result = succeed.enqueue()
@@ -38,7 +37,6 @@ def test_cancel_reports_whether_job_was_cancelled_or_only_requested() -> None:
     assert str(succeed.get_result(succeed.enqueue().id).cancel()) == "cancelled"
 
 
-@pytest.mark.essential
 @with_transactional_db
 def test_waiting_for_finished_job_refreshes_and_returns_the_same_result_object() -> None:
     result = succeed.enqueue(7)

@@ -43,7 +43,6 @@ def take_turns(size: ClaimSize | None = None, **options: Any) -> list[int]:
     return [lease.job_id for lease in claim(worker="A", claim_filter=claim_filter, size=size or ClaimSize())]
 
 
-@pytest.mark.essential
 def test_task_keeps_its_place_and_gives_it_to_the_key_that_has_waited_longest() -> None:
     large, newer, small = (
         new_ready_job("large", minutes=1),

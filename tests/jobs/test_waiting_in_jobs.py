@@ -9,7 +9,6 @@ REFUSAL = r"Job \d+ cannot wait for job \d+ without a timeout.*chain\(\)"
 TASKS = [wait_for_other_job, await_other_job]
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 @pytest.mark.parametrize("task", TASKS, ids=["sync", "async"])
 def test_only_a_job_needs_a_timeout_to_wait(task):

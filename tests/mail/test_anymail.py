@@ -272,7 +272,6 @@ def test_message_that_django_cannot_render_fails_at_once(service: Service) -> No
     assert service.requests == []
 
 
-@pytest.mark.essential
 def test_refusal_of_some_recipients_is_logged(service: Service, caplog: Any) -> None:
     service.reply_with_statuses("rejected", "sent")
     assert send_and_run() == "failed"

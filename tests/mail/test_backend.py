@@ -55,7 +55,6 @@ def describe(envelope: Any, message: Any) -> Any:
     return envelope.mail_from, envelope.rcpt_tos, headers, parts
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("encoding", [None, "iso-8859-1"])
 def test_server_receives_the_same_message_as_without_the_queue(server: MailServer, encoding: Any) -> None:
     server.start()
@@ -209,7 +208,6 @@ def test_invalid_message_raises_and_nothing_is_enqueued(queued: None, fields: di
     assert not Job.objects.exists()
 
 
-@pytest.mark.essential
 def test_each_message_with_recipients_is_one_job(db: None, configure: Any) -> None:
     configure(EMAIL_QUEUE="emails")
     assert mail.send_mass_mail([("A", "", None, TO), ("B", "", None, []), ("C", "", None, TO)]) == 2
@@ -218,7 +216,6 @@ def test_each_message_with_recipients_is_one_job(db: None, configure: Any) -> No
     )
 
 
-@pytest.mark.essential
 def test_rollback_discards_the_message(queued: None) -> None:
     with transaction.atomic():
         mail.send_mail("Hi", "", None, TO)
@@ -343,7 +340,6 @@ class TestMailers:
             with pytest.raises(ImproperlyConfigured, match="must be the alias"):
                 mail.send_mail("Hi", "", None, TO)
 
-    @pytest.mark.essential
     def test_each_mailer_has_its_own_queue_and_delivery(self, queued: None) -> None:
         bulk = {"BACKEND": QUEUED, "OPTIONS": {"using": "api", "queue_name": "emails"}}
         with override_settings(MAILERS={**django_settings.MAILERS, "bulk": bulk, "api": {"BACKEND": LOCMEM}}):

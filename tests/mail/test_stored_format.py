@@ -11,7 +11,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.jobs import new_job
 
-pytestmark = [pytest.mark.essential, pytest.mark.usefixtures("queued")]
+pytestmark = pytest.mark.usefixtures("queued")
 
 FIELDS = {
     "subject": "Receipt",

@@ -10,8 +10,6 @@ from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.maintenance.promote import promote_due_jobs
 from django_pgqueue.models import Job
 
-pytestmark = pytest.mark.essential
-
 WORKER = "worker-1"
 
 

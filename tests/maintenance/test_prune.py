@@ -41,7 +41,6 @@ def prune(
     return prune_until_done(build_job_pruner(keep_done, keep_failed, page))
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("state", "retention"), [("done", DAY), ("failed", 14 * DAY), ("cancelled", 14 * DAY)]
 )
@@ -70,7 +69,6 @@ def test_zero_retention_prunes_finished_jobs_on_next_run():
     assert get_remaining_job_ids() == set()
 
 
-@pytest.mark.essential
 def test_running_and_waiting_jobs_are_never_deleted_however_old():
     """This applies even if `finished_at` is left over from an earlier run."""
     ids = [

@@ -290,7 +290,6 @@ def test_refused_write_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count("Could not compare the stored schedules") == 1
 
 
-@pytest.mark.essential
 def test_batch_worker_saves_a_changed_schedule(caplog: pytest.LogCaptureFixture) -> None:
     migrate(THREE)
     declarations.register_schedules(nightly, FOUR)

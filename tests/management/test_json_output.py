@@ -54,7 +54,6 @@ def get_printed_paths(*args: str) -> set[str]:
     return set(iter_printed_paths(json.loads(out.getvalue())))
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_commands_print_exactly_the_expected_keys() -> None:
     job_id = new_job(state="failed", generation=1, worker_ids=["w"], finished_at=Now())

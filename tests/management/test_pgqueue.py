@@ -29,7 +29,6 @@ def get_parsers(name: str) -> list[ArgumentParser]:
     return [parser, *(subparser for group in groups for subparser in group.choices.values())]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_examples_in_help_text_are_valid_commands(name: str) -> None:
     for parser in get_parsers(name):
@@ -40,7 +39,6 @@ def test_examples_in_help_text_are_valid_commands(name: str) -> None:
             parser.parse_args(shlex.split(example.removeprefix(prefix)))
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(("args", "status"), [([], 0), (["--help"], 0), (["unknown"], 2)])
 def test_missing_or_unknown_subcommand_lists_subcommands(args: list[str], status: int, capsys: Any) -> None:
     assert run_from_command_line(*args) == status

@@ -36,14 +36,12 @@ def create_worker(*queues: str) -> None:
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=[*queues])
 
 
-@pytest.mark.essential
 def test_empty_queue_without_workers_is_healthy() -> None:
     assert run_health() == (0, "OK: 0 jobs due, 0 running, 0 workers")
     new_job(state="scheduled", run_after=Now() + timedelta(days=365))
     assert run_health()[0] == 0
 
 
-@pytest.mark.essential
 def test_most_severe_problem_sets_message_and_exit_status() -> None:
     create_worker("default", "receipts")
     create_due_job("default", minutes=2)

@@ -37,7 +37,6 @@ def create_failed_job(**columns: Any) -> int:
     return new_job(state="failed", finished_at=timezone.now(), **columns)
 
 
-@pytest.mark.essential
 def test_list_prints_table_and_hides_payload_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     define_task(monkeypatch)
     first = new_job(
@@ -99,7 +98,6 @@ def test_job_must_match_all_filters() -> None:
     assert [job["id"] for job in json.loads(run_command("list", "--json", *args))] == [expected]
 
 
-@pytest.mark.essential
 def test_job_action_records_who_performed_it() -> None:
     job_id = create_failed_job()
     assert run_command("retry", str(job_id), "--by", "anna") == "1 job changed (1 ready)\n"
@@ -284,7 +282,6 @@ def test_delete_removes_related_rows_and_skips_running_jobs() -> None:
     assert run_command("delete", "--where", "tenant=42") == "1 job changed (1 deleted)\n"
 
 
-@pytest.mark.essential
 def test_explain_prints_summary_then_timeline() -> None:
     job_id = new_job(task="evil\ntask")
     stale_claim = claim_one("box-1")

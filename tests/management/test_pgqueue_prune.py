@@ -14,7 +14,6 @@ from tests.support.pruning import DAY, get_remaining_job_ids, insert_finished_jo
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 def test_prune_applies_retention_options_and_prints_totals(settings):
     insert_finished_jobs("done", 2 * DAY, 3)
     insert_finished_jobs("failed", 2 * DAY, 2)

@@ -22,7 +22,6 @@ def run_command(*args: str) -> str:
     return out.getvalue()
 
 
-@pytest.mark.essential
 def test_queue_can_be_paused_and_resumed() -> None:
     new_jobs(2, queue="emails")
     new_job(queue="reports", state="scheduled")

@@ -65,7 +65,6 @@ def test_list_shows_description_and_times_in_schedule_time_zone() -> None:
     assert error == r"error: the\nreason"
 
 
-@pytest.mark.essential
 def test_disabled_schedule_can_be_run_by_name() -> None:
     create_schedule(enabled=False)
     assert run_command("list", "nightly").splitlines()[0] == "nightly: disabled"

@@ -110,14 +110,12 @@ def test_error_with_several_lines_is_summarized_by_the_first(incident: None) -> 
     assert "smtplib.Gone: Full.\n" in failures and "Try again" not in failures
 
 
-@pytest.mark.essential
 def test_empty_queue_reports_no_alerts() -> None:
     text = run_status()
     assert text.splitlines()[0].endswith("no alerts")
     assert get_cells(text, "WORKERS") == ["none"]
 
 
-@pytest.mark.essential
 def test_json_describes_problems_and_queues(incident: None) -> None:
     data = json.loads(run_status("--json"))
     assert datetime.fromisoformat(data["at"]).tzinfo is not None

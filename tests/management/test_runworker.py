@@ -121,7 +121,6 @@ def test_ambiguous_backend_is_usage_error(settings) -> None:
         run_worker()
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_pgqueue_runworker_runs_jobs() -> None:
     result = uppercase.enqueue("x")
@@ -205,7 +204,6 @@ def test_async_tasks_fail_under_gevent(gevent: None, caplog: pytest.LogCaptureFi
     assert "is async and cannot run under gevent" in Job.objects.get().failures.get().message
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_banner_shows_pool_queues_tasks_schedules_and_logging(settings, monkeypatch, capsys) -> None:
     monkeypatch.setattr("django_pgqueue.management.commands.runworker.MAX_BANNER_ITEMS", 1000)

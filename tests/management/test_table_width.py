@@ -48,7 +48,6 @@ def test_status_has_one_line_per_worker_in_a_pipe(monkeypatch: pytest.MonkeyPatc
     assert row.endswith("emails")
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_status_shows_the_details_of_a_worker_in_100_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")

@@ -30,7 +30,6 @@ def get_demand():
     return {queue: count for queue, count in demand.items() if count}
 
 
-@pytest.mark.essential
 def test_demand_for_workers_is_capped_by_queue_concurrency():
     new_job()
     new_job(state="done")

@@ -22,7 +22,6 @@ def step() -> None:
     """Do nothing."""
 
 
-@pytest.mark.essential
 def test_explanation_of_waiting_job_gives_reason() -> None:
     job_id = new_job(queue="emails")
     assert get_history_summary(job_id) == ["Ready: waiting for a worker that serves queue emails."]

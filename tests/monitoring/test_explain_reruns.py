@@ -16,7 +16,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 NO_DELAY = timedelta(0)
 
 
-@pytest.mark.essential
 def test_explanation_shows_expired_lease_and_rejected_completion() -> None:
     job_id = new_job()
     late = claim_one("box-1")

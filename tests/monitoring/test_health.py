@@ -18,8 +18,6 @@ from django_pgqueue.monitoring.queues import QueueStatus
 from django_pgqueue.monitoring.stats import RecentQueueStats
 from django_pgqueue.monitoring.workers import WorkerHealth, WorkerStatus
 
-pytestmark = pytest.mark.essential
-
 NOW = datetime(2026, 3, 4, 5, 6, tzinfo=UTC)
 HOUR, MINUTE, SECOND = timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
 

@@ -12,7 +12,6 @@ from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 def test_attempt_timestamps_match_database_records() -> None:
     job_id = new_job()
     late = claim_one("A")

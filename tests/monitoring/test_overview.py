@@ -29,7 +29,6 @@ def get_queue_overview(name: str) -> Any:
     return found
 
 
-@pytest.mark.essential
 def test_empty_queue_has_no_problems() -> None:
     found = operations.overview()
     assert (found.problems, found.workers, found.failures) == ((), (), ())
@@ -88,7 +87,6 @@ def test_advice_for_dead_worker_depends_on_whether_it_still_holds_jobs() -> None
     )
 
 
-@pytest.mark.essential
 def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     add_worker(queues=["emails"])
     add_worker("gone", ago=MINUTE * 9)

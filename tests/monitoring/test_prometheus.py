@@ -62,7 +62,6 @@ def make_done_result(attempt: int, queue: str = "q", seconds: float = 0.2) -> Ou
 # Worker metrics
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_rejections_metric_counts_rejected_completions_but_not_accepted_ones() -> None:
     def counts() -> tuple[float, float]:
@@ -138,7 +137,6 @@ def queue_metrics(transactional_db: None) -> dict[str, Metric]:
     return scrape(QueueMetrics(overview(), {}))
 
 
-@pytest.mark.essential
 def test_queue_metrics_match_overview(queue_metrics: dict[str, Metric]) -> None:
     jobs = queue_metrics["pgqueue_jobs"]
     assert [
@@ -183,7 +181,6 @@ def queries(node: Any) -> Iterator[str]:
             yield from queries(each)
 
 
-@pytest.mark.essential
 def test_dashboard_and_alerts_use_only_exported_metrics(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:
@@ -237,7 +234,6 @@ def test_dashboard_has_no_hardcoded_data_source() -> None:
     assert {*re.findall(r'"type": "prometheus",\s*"uid": "(.*?)"', text)} == {"${datasource}"}
 
 
-@pytest.mark.essential
 def test_docs_list_every_metric_with_its_type_and_its_labels(
     exported: dict[str, tuple[str, set[str]]],
 ) -> None:

@@ -165,7 +165,6 @@ def test_time_spent_blocked_does_not_count_as_waiting_for_worker():
     assert claim_one().waited < 600
 
 
-@pytest.mark.essential
 def test_job_is_not_reported_as_hung_while_it_reports_progress():
     job = Job.objects.filter(pk=stage_stalled_limit())
     job.update(state="ready", lease_until=None)

@@ -45,7 +45,6 @@ def accepted(outcome: AttemptOutcome, state: State) -> OutcomeSaveResult:
     return OutcomeSaveResult(outcome=outcome, verdict=Verdict.ACCEPTED, state=str(state))
 
 
-@pytest.mark.essential
 def test_outcomes_are_counted_by_resulting_job_state() -> None:
     collector, lease = StatsCollector(), make_lease_for_queue("emails")
     soon = timedelta(seconds=1)
@@ -94,7 +93,6 @@ def test_queues_beyond_the_tracking_limit_share_one_counter() -> None:
     assert counts[OVERFLOW_KEY].claimed == 5
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_stats_from_several_workers_are_summed() -> None:
     one, other = StatsCollector(), StatsCollector()

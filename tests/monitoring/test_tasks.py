@@ -20,7 +20,6 @@ def summarize(hours: int = 1) -> dict[str, TaskSummary]:
     return {each.task: each for each in summaries}
 
 
-@pytest.mark.essential
 def test_slowdown_is_found_although_it_barely_moves_the_figures_of_the_hour() -> None:
     record_slow_deploy()
     tasks = summarize()

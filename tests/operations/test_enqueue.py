@@ -60,7 +60,6 @@ def enqueue_json(path: str, args: str = "", kwargs: str = "") -> None:
     enqueue_task(path, parse_json_arguments(args, list), parse_json_arguments(kwargs, dict))
 
 
-@pytest.mark.essential
 def test_options_limits_and_middleware_apply_and_the_actor_is_recorded() -> None:
     result = enqueue_task(export.module_path, kwargs={"customer": 4711}, by="anna")
     job, event = Job.objects.get(), Event.objects.get()

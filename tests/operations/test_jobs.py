@@ -66,7 +66,6 @@ def test_long_actor_name_is_truncated() -> None:
     assert Event.objects.get().actor == "x" * MAX_ACTOR
 
 
-@pytest.mark.essential
 def test_reschedule_changes_due_time_of_waiting_job() -> None:
     job_id = new_job()
     assert operations.reschedule(job_id, run_after=HOUR).message == "scheduled"
@@ -100,7 +99,6 @@ def test_reschedule_validates_run_after(time: object, error: type[Exception] | N
         operations.reschedule(job_id, time)  # type: ignore[arg-type]
 
 
-@pytest.mark.essential
 def test_revoking_lease_requeues_job_and_rejects_completion_by_old_worker() -> None:
     job_id = new_job(max_attempts=3)
     lease = claim_one("A")
@@ -139,7 +137,6 @@ def test_revoking_lease_of_last_attempt_requires_cancelling_the_job_first() -> N
     assert job.finished_at >= job.cancel_requested_at
 
 
-@pytest.mark.essential
 def test_move_changes_queue_and_priority_and_records_event() -> None:
     job_id = new_job(priority=1)
     assert operations.move(job_id, queue="receipts", priority=5, by="anna").message == "ready"
@@ -242,7 +239,6 @@ def test_lock_timeout_is_reported_without_breaking_caller_transaction(
     assert operations.cancel(job_id).changed
 
 
-@pytest.mark.essential
 def test_bulk_operation_counts_changed_and_skipped_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 4)
     monkeypatch.setattr(selection, "FETCH_SIZE", 7)
@@ -483,7 +479,6 @@ def test_retry_repeats_done_job_only_with_include_done(
     assert operations.retry(select(job_id), include_done=True).outcomes == {"ready": 1}
 
 
-@pytest.mark.essential
 def test_retrying_workflow_results_does_not_repeat_successful_step() -> None:
     results = chain(succeed.s(), fail_permanently.s(), succeed.s()).enqueue()
     run_jobs(until_idle=True)

@@ -22,7 +22,6 @@ TASK_PATH = f"{__name__}.hold"
 def hold(name: str) -> None: ...
 
 
-@pytest.mark.essential
 def test_limit_override_applies_until_cleared() -> None:
     operations.set_limit(f"{TASK_PATH}:a", concurrency=0, by="anna")
     hold.enqueue("a")

@@ -17,7 +17,6 @@ from tests.support.logs import get_messages
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 def test_queue_is_paused_until_deadline_or_resume() -> None:
     new_jobs(3, queue="emails")
     new_job(queue="emails", state="scheduled")

@@ -138,7 +138,6 @@ def test_manual_run_receives_current_or_chosen_time_in_utc(settings: Any, use_tz
     assert all(run.is_manual for run in runs)
 
 
-@pytest.mark.essential
 def test_backfill_neither_suppresses_nor_duplicates_an_occurrence() -> None:
     at = now().replace(microsecond=0)
     create_schedule(overlap="skip", next_run_at=at)

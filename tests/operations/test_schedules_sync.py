@@ -47,7 +47,6 @@ def get_schedule() -> Schedule:
     return Schedule.objects.get(name="nightly")
 
 
-@pytest.mark.essential
 def test_sync_creates_each_schedule_once(declare: Declare) -> None:
     declare(nightly(tz="Europe/Berlin", kwargs={"what": "half"}), Every(timedelta(minutes=5)))
     assert sync_schedules() == SyncResult(added=("nightly", f"{__name__}.clean"))
@@ -95,7 +94,6 @@ def test_sync_keeps_edited_arguments_if_only_their_layout_changes(declare: Decla
         assert not sync_schedules()
 
 
-@pytest.mark.essential
 def test_removed_schedule_is_disabled_until_declared_again(declare: Declare) -> None:
     declare(nightly())
     sync_schedules()

@@ -19,7 +19,6 @@ from tests.support.jobs import claim_one, new_job, new_jobs, row
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 def test_cancelling_a_queryset_skips_a_job_that_has_started_since() -> None:
     running, started, ready = new_jobs(3)
     claim_one()
@@ -46,7 +45,6 @@ def test_other_cancellations_stop_a_job_that_has_started_since(cancel: Callable[
         assert cancel().outcomes == {"cancellation requested": 1}
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("select", [Job.objects.all, lambda: [job.pk for job in Job.objects.all()]])
 def test_deletion_skips_a_job_that_was_retried_before_it_was_locked(select: Callable[[], Any]) -> None:
     retried, _failed = new_jobs(2, state="failed")

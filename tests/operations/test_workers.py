@@ -83,7 +83,6 @@ def test_drained_worker_finishes_running_job_and_exits_without_claiming(
     assert "Stopping at the request of anna" in caplog.text
 
 
-@pytest.mark.essential
 def test_shutdown_can_be_requested_only_for_registered_workers() -> None:
     new_worker("dead", seen_at=timezone.now() - timedelta(hours=1))
     status = operations.drain_worker("dead", by="anna")

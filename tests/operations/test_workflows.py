@@ -41,7 +41,6 @@ def enqueue_started_workflow():
     return results
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("backend", ["backend.PgQueueBackend", "testing.ImmediateBackend"])
 def test_every_step_knows_its_workflow(backend, settings) -> None:
     settings.TASKS = {"default": {"BACKEND": f"django_pgqueue.{backend}"}}

@@ -66,7 +66,6 @@ def _clear_calls() -> None:
     calls.clear()
 
 
-@pytest.mark.essential
 def test_step_runs_once_after_all_jobs_with_its_own_arguments(run) -> None:  # noqa: F811
     value = {"b": Decimal("1.5"), "a": 1}
     results = group(work.s("fails"), work.s("fails"), chain(work.s("a"), work.s("b"))).enqueue(

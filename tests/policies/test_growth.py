@@ -113,7 +113,6 @@ def run(request, settings) -> Any:
     return lambda: run_jobs(until_idle=True)
 
 
-@pytest.mark.essential
 def test_later_step_gets_the_result_of_the_last_returned_step(run, caplog) -> None:
     growing = (returns, returns_async, returns_in_transaction, completes)
     results = group(each.s() for each in growing).then(summary.s()).enqueue()

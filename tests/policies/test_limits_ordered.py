@@ -84,7 +84,6 @@ def test_limit_passed_to_using_is_ordered_and_survives_in_the_result() -> None:
     assert plain.get_result(first.id).task.limit == limit
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     "run", [run_jobs, lambda: run_worker("--pool", "threads")], ids=["run_jobs", "worker"]
 )

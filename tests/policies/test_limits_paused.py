@@ -56,7 +56,6 @@ def get_pause() -> timedelta | None:
     return operations.limit_status([KEY])[0].paused_for
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     "run", [run_jobs, lambda: run_worker("--pool", "threads")], ids=["run_jobs", "worker"]
 )

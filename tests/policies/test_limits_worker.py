@@ -46,7 +46,6 @@ def test_jobs_without_limit_need_no_extra_query(lease: Lease, django_assert_num_
     assert not unblocker.should_delay_shutdown
 
 
-@pytest.mark.essential
 def test_worker_rechecks_concurrency_limit_once_after_job_finishes() -> None:
     create_blocked_jobs("key", "key")
     unblocker = LimitUnblocker(using="default")

@@ -37,7 +37,6 @@ def states(queue: str) -> list[str]:
     return sorted(Job.objects.filter(queue=queue).values_list("state", flat=True))
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("paused", ["emails", "*"])
 def test_paused_queue_is_not_claimed_or_reclaimed(paused: str) -> None:
     expired_id = new_job(queue="emails")
@@ -64,7 +63,6 @@ def test_pause_expires_by_database_clock() -> None:
     assert claim_ids() == [job]
 
 
-@pytest.mark.essential
 def test_claim_respects_queue_concurrency() -> None:
     few, many = new_jobs(5, queue="few"), new_jobs(3, queue="many")
     operations.set_queue_concurrency("few", 2)

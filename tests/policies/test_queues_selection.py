@@ -46,7 +46,6 @@ def test_small_queue_is_not_starved_when_serving_all_queues():
     )
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("looks_up_each_time", [True, False])
 def test_queue_rotation_is_fair(monkeypatch, looks_up_each_time: bool) -> None:
     seconds = -1.0 if looks_up_each_time else 60.0

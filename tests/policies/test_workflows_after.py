@@ -28,7 +28,6 @@ def run(request, settings) -> Any:
     return run_jobs if request.param == "run_jobs" else lambda: run_worker("--pool", "threads")
 
 
-@pytest.mark.essential
 def test_step_joins_another_branch_and_gets_its_result_last(run) -> None:
     pay = show.s("pay")
     # A generator's members are inspected one by one, before the named step is in sight.

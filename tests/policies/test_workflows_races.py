@@ -21,7 +21,6 @@ from .workflow_steps import add, fail, states
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.essential
 def test_retrying_failed_job_restores_partly_cancelled_workflow() -> None:
     first, second, _ = chain(fail.s(), add.s(1), add.s(2)).enqueue()
     lease = claim_one()
@@ -34,7 +33,6 @@ def test_retrying_failed_job_restores_partly_cancelled_workflow() -> None:
     assert states() == ["ready", "blocked", "blocked"]
 
 
-@pytest.mark.essential
 def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
     first, _ = chain(fail.s(), add.s(1)).enqueue()
     Job.objects.filter(pk=int(first.id)).update(state="failed")
@@ -54,7 +52,6 @@ def test_dependents_are_not_cancelled_during_concurrent_retry() -> None:
     assert states() == ["ready", "blocked"]
 
 
-@pytest.mark.essential
 def test_cancelling_step_logs_cancelled_dependents(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -63,7 +60,6 @@ def test_cancelling_step_logs_cancelled_dependents(
     assert f"Job {second.id} ({add.module_path}): cancelled because a prerequisite job" in caplog.text
 
 
-@pytest.mark.essential
 def test_reading_result_of_retried_prerequisite_raises() -> None:
     first, last = chain(add.s(1), add.s(2)).enqueue()
     assert consumer.complete(claim_one(), 1) == Verdict.ACCEPTED

@@ -30,7 +30,6 @@ def test_every_message_is_translated() -> None:
     assert [item.msgid for item in messages.values() if item.fuzzy or not item.translated()] == []
 
 
-@pytest.mark.essential
 def test_translations_keep_all_placeholders() -> None:
     for item in polib.pofile(CATALOGUE):
         for number, translated in (item.msgstr_plural or {0: item.msgstr}).items():
@@ -38,7 +37,6 @@ def test_translations_keep_all_placeholders() -> None:
             assert sorted(PLACEHOLDER.findall(translated)) == sorted(PLACEHOLDER.findall(source)), translated
 
 
-@pytest.mark.essential
 def test_mo_file_matches_po_file() -> None:
     written, compiled = (
         {(item.msgctxt, item.msgid): (item.msgstr, item.msgstr_plural) for item in items}
@@ -47,7 +45,6 @@ def test_mo_file_matches_po_file() -> None:
     assert written == compiled
 
 
-@pytest.mark.essential
 def test_admin_shows_german_singular_and_plural_messages(db: None) -> None:
     jobs = [Job.objects.create(task="t", state="failed", finished_at=timezone.now()).pk for _ in range(3)]
     client = Client()

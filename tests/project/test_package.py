@@ -62,7 +62,6 @@ def test_task_decorator_is_exported_in_any_import_order() -> None:
     assert run_python(IMPORT_ORDER_SCRIPT.format(names=before_the_apps)) == str(len(before_the_apps))
 
 
-@pytest.mark.essential
 def test_public_names_are_importable_and_documented() -> None:
     assert sorted(django_pgqueue.__all__) == list(django_pgqueue.__all__)
     for name in django_pgqueue.__all__:
@@ -72,7 +71,6 @@ def test_public_names_are_importable_and_documented() -> None:
         django_pgqueue.nothing  # noqa: B018
 
 
-@pytest.mark.essential
 def test_importing_the_package_imports_no_models() -> None:
     code = "import sys, django_pgqueue; print([m for m in sys.modules if m.startswith('django')])"
     assert run_python(code) == "['django_pgqueue']"

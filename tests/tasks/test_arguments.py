@@ -15,8 +15,6 @@ from django_pgqueue.models import Job
 from django_pgqueue.tasks.arguments import check_task_arguments, get_task_signature
 from django_pgqueue.tasks.parameter_names import name_positional_arguments
 
-pytestmark = pytest.mark.essential
-
 
 def plain(order_id, copy=False): ...
 

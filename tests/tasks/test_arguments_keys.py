@@ -28,7 +28,6 @@ def gather(first: int, *rest: int, **extra: int) -> None: ...
 def wrapped(*args: Any, **kwargs: Any) -> None: ...
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("args", "kwargs", "key"),
     [

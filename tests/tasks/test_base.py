@@ -19,7 +19,7 @@ from django_pgqueue import Backoff, PgTask, task
 from django_pgqueue.compat import Task
 from django_pgqueue.models import Job
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat]
+pytestmark = pytest.mark.compat
 
 DJANGO_BACKENDS = "django.tasks.backends"
 

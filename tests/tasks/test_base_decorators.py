@@ -13,7 +13,7 @@ from django_pgqueue.compat import Task
 from django_pgqueue.tasks import limits, registry, schedules
 from django_pgqueue.tasks.options import TaskOptions
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat]
+pytestmark = pytest.mark.compat
 
 DECORATORS = [task, djangos_task]
 MINUTE = timedelta(minutes=1)

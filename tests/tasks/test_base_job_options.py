@@ -30,7 +30,6 @@ def payload() -> dict[str, Any]:
     return stored
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_payload_stores_only_overridden_options() -> None:
     fail.using(priority=3).enqueue()
@@ -96,7 +95,6 @@ def test_job_overrides_still_apply_after_manual_retry() -> None:
         assert operations.retry(int(result.id))
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_job_without_overrides_uses_task_options() -> None:
     fail.enqueue('"using"')

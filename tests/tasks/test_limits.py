@@ -48,7 +48,6 @@ def refund(tenant_id: int) -> None: ...
 def plain(tenant_id: int) -> None: ...
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("declared", "rule"),
     [
@@ -76,7 +75,6 @@ def test_limit_function_returning_none_disables_limit() -> None:
     assert get_limit_rule(spread, (0,), {}) is None
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_limited_job_is_enqueued_as_blocked() -> None:
     pay.enqueue(42)

@@ -34,7 +34,6 @@ def no_aliases(monkeypatch) -> None:
     monkeypatch.setattr(registry, "_ALIASES", {})
 
 
-@pytest.mark.essential
 @pytest.mark.django_db(transaction=True)
 def test_jobs_under_a_former_path_run_the_renamed_task() -> None:
     jobs = [Job.objects.create(task=path, payload={"args": [1]}) for path in (OLD_PATH, f"{__name__}.former")]

@@ -35,7 +35,6 @@ def occurrences(rule: str, zone: str, start: str, end: str) -> list[str]:
     raise AssertionError("occurrences never end")
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("rule", "zone", "start", "end", "expected"),
     [
@@ -182,7 +181,6 @@ def test_daily_schedule_runs_once_per_day_for_a_whole_year(zone: str, time: str)
     assert days == [date(2026, 1, 1) + number * DAY for number in range(365)]
 
 
-@pytest.mark.essential
 def test_interval_schedule_does_not_drift() -> None:
     start = parse_time("2026-03-28T12:00:07.5+01:00")
     *_, last = islice(parse_schedule("every 7 seconds").occurrences(start), 10_000)

@@ -37,7 +37,6 @@ def set_options(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return replace_options
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("schedule", "expected"),
     [

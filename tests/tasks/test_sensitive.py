@@ -85,7 +85,6 @@ def test_using_rejects_a_key_that_reveals_a_sensitive_argument() -> None:
         unlock.using(unique_key="{phrase}")
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_every_way_to_enqueue_records_the_sensitive_arguments() -> None:
     calls = [("a", "hunter2"), {"vault": "b", "phrase": "hunter2"}]
@@ -106,7 +105,6 @@ def test_replacing_a_job_replaces_its_sensitive_arguments() -> None:
     assert Job.objects.get().payload["sensitive"] == ["phrase"]
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_task_receives_the_real_value() -> None:
     unlock.enqueue("a", "hunter2")

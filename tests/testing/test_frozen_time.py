@@ -135,7 +135,6 @@ def test_jobs_without_a_delay_run(move: Move) -> None:
     assert len(attempts.done) == len(attempts) == 10
 
 
-@pytest.mark.essential
 def test_retry_waits_for_its_backoff(move: Move) -> None:
     fails.enqueue()
     (attempt,) = run_jobs()

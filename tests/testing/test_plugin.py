@@ -12,7 +12,6 @@ from tests.testing.tasks import order, order_numbers
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("kind", ["db", "transactional_db"])
 def test_helpers_work_with_each_database_fixture(request: pytest.FixtureRequest, kind: str) -> None:
     request.getfixturevalue(kind)

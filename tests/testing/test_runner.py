@@ -29,7 +29,6 @@ def states() -> list[str]:
 class RunJobsTestsMixin:
     """Tests that run both with and without a test transaction."""
 
-    @pytest.mark.essential
     def test_due_jobs_run_once_in_priority_order(self) -> None:
         for number, priority in {"low": -1, "high": 5, "middle": 0}.items():
             tasks.order.using(priority=priority).enqueue(number)
@@ -41,7 +40,6 @@ class RunJobsTestsMixin:
         assert str(run_jobs()) == "1 done\n  done      tests.testing.tasks.order('later') -> 'ordered later'"
         assert states() == [State.DONE] * 5
 
-    @pytest.mark.essential
     def test_failed_job_is_retried_after_backoff(self) -> None:
         result = tasks.fail_n_times.enqueue(2)
         (attempt,) = run_jobs().retried

@@ -53,7 +53,6 @@ def test_unsaved_schedule_fires_by_task_or_name(settings: Any, transaction: bool
     assert not Schedule.objects.filter(name="morning").exists()
 
 
-@pytest.mark.essential
 @pytest.mark.django_db
 def test_job_matches_the_schedulers_job() -> None:
     operations.sync_schedules()

@@ -29,7 +29,6 @@ class InlineWorkerTests(TestCase):
     def process_job(self, job_id: int) -> OutcomeSaveResult:
         return self.worker.save_outcome(self.worker.run(self.worker.claim(job_id)))
 
-    @pytest.mark.essential
     def test_in_process_worker_can_run_a_single_job_by_id(self) -> None:
         for task in (tasks.order, tasks.order_async, tasks.atomic_order, tasks.fenced_order):
             job = int(task.enqueue(task.name).id)
@@ -46,7 +45,6 @@ class InlineWorkerTests(TestCase):
         ]
         assert tasks.log == ["order"]
 
-    @pytest.mark.essential
     def test_writes_are_rejected_after_lease_is_released(self) -> None:
         """Claim and run the job in separate steps, as fault injection does."""
         job = int(tasks.atomic_order.enqueue("late").id)

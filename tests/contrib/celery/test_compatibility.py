@@ -16,8 +16,6 @@ from django_pgqueue.models import Job
 from tests.support.leases import build_job_context
 from tests.worker.batches import succeed
 
-pytestmark = pytest.mark.essential
-
 
 @pytest.mark.django_db(transaction=True)
 def test_members_of_an_unfenced_chord_body_commit_once_on_one_extra_connection(lease):

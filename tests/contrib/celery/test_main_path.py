@@ -7,7 +7,7 @@ import pytest
 from .harness import ClientError, Site
 
 # `django_db` makes these tests run early. Idle processes share out the last tests, and each would start the sites.
-pytestmark = [pytest.mark.essential, pytest.mark.django_db]
+pytestmark = pytest.mark.django_db
 
 
 def test_task_runs_as_a_job_and_stores_its_result(each_site: Site) -> None:

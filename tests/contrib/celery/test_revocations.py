@@ -8,7 +8,7 @@ import pytest
 from django_pgqueue.contrib.celery.revocations import is_revoked, record_revocations
 from django_pgqueue.models import Job
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db]
+pytestmark = pytest.mark.django_db
 
 
 def is_message_revoked(*keys: str, hours_later: float = 0) -> bool:

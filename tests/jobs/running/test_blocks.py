@@ -19,7 +19,7 @@ from tests.support.concurrency import DatabaseThread
 from tests.support.jobs import expire, expire_and_reclaim, only_rejection, row
 from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 class IntentionalError(Exception):

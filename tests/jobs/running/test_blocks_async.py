@@ -17,7 +17,7 @@ from tests.jobs.running.fenced_writes import create_order, for_fence_and_complet
 from tests.support.concurrency import WAIT_TIMEOUT, session
 from tests.support.jobs import expire_and_reclaim, only_rejection, row
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.compat, pytest.mark.django_db(transaction=True)]
 
 REMEDY = r"block in a function, and await that function with sync_to_async\(\)"
 

@@ -103,7 +103,6 @@ def run(each, *args):
     return result.return_value
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("backend", ["backend.PgQueueBackend", "testing.ImmediateBackend"])
 @pytest.mark.parametrize("name", REPEATED)
 def test_retry_gets_same_key_and_value(name, backend, settings):

@@ -18,7 +18,7 @@ from tests.support.concurrency import WAIT_TIMEOUT
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row
 from tests.support.leases import build_job_context, heartbeat_running
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 def get_idempotency_key(lease):

@@ -20,7 +20,7 @@ from tests.support.database_faults import inject_insert_conflicts
 from tests.support.jobs import claim_one, expire_and_reclaim, new_jobs, only_rejection
 from tests.support.leases import LEASE_LOSS_CASES, build_job_context
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 class FakeMailer:

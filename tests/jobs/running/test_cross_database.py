@@ -20,7 +20,6 @@ from tests.support.leases import build_job_context
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
-@pytest.mark.essential
 @for_fence_and_complete
 def test_writing_to_another_database_rolls_back_the_transaction(block, context):
     with (
@@ -54,7 +53,6 @@ def test_sql_that_may_write_to_another_database_raises_before_execution(statemen
         cursor.execute(statement)
 
 
-@pytest.mark.essential
 def test_reads_of_another_database_are_allowed(context):
     create_order("far", using="other")
     with context.complete():

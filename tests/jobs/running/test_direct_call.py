@@ -15,7 +15,7 @@ from django.template import Context, Template
 from django_pgqueue import JobContext, task
 from django_pgqueue.models import Job
 
-pytestmark = [pytest.mark.essential, pytest.mark.compat]
+pytestmark = pytest.mark.compat
 
 
 @task

@@ -71,7 +71,6 @@ def progress_in_call(context: JobContext) -> None:
     raise ConnectionError
 
 
-@pytest.mark.essential
 def test_new_value_restores_attempts_and_backoff_but_saved_value_does_not(run) -> None:
     result = progress_until.enqueue(5)
     run()

@@ -72,7 +72,6 @@ def book(job: LocalJob, cost: float, limit: Limit = TOKENS) -> float | None:
     return None if seconds is None else round(max(seconds, 0) / 3600, 1)
 
 
-@pytest.mark.essential
 def test_turns_follow_the_order_of_the_bookings(job: LocalJob) -> None:
     assert [book(job, cost) for cost in (6, 4, 5, 0.5, 10, 1)] == [0, 0, 5, 5.5, 15.5, 16.5]
 

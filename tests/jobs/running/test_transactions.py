@@ -22,7 +22,7 @@ from tests.support.database_faults import inject_insert_conflicts
 from tests.support.jobs import LONG, claim_one, expire, new_job, only_rejection, row
 from tests.support.leases import build_job_context, heartbeat_running
 
-pytestmark = [pytest.mark.essential, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 for_each_fencing_mode = pytest.mark.parametrize("fencing", ["token", "strict"])
 

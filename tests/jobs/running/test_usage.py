@@ -211,7 +211,6 @@ def run(request, settings):
     }[request.param]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("each", [sync_task, async_task])
 @pytest.mark.parametrize("name", MISTAKES)
 def test_mistake_fails_job_without_retry(name, each, caplog):

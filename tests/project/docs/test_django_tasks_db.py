@@ -161,7 +161,6 @@ def test_row_that_an_old_worker_is_claiming_stays(source_model: Any, move_jobs: 
     assert Job.objects.get().payload["args"] == ["b"]
 
 
-@pytest.mark.essential
 def test_abandoned_job_is_listed_and_moved_after_reset(
     source_model: Any, move_jobs: Any, open_page: Any, capsys: Any
 ) -> None:

@@ -9,8 +9,6 @@ import pytest
 from .blocks import PAGES, ROOT
 from .html_site import build_site
 
-pytestmark = pytest.mark.essential
-
 REFERENCE = ROOT / "docs/reference"
 
 

@@ -144,7 +144,6 @@ def test_reference_to_job_has_no_constraint(open_page) -> None:
         assert not examples.Export._meta.get_field("job").db_constraint
 
 
-@pytest.mark.essential
 def test_backfill_continues_after_its_job_is_lost(open_recipe) -> None:
     shop = open_recipe("docs/recipes/backfill.md")
     shop.Customer.objects.bulk_create(shop.Customer() for _ in range(501))

@@ -10,8 +10,6 @@ from django_pgqueue.models import Failure, Job, Rejection
 
 from .blocks import PAGES, ROOT
 
-pytestmark = pytest.mark.essential
-
 PAGE = (ROOT / "docs/reference/stability.md").read_text()
 PATH = re.compile(r"`(django_pgqueue(?:\.\w+)*)`")
 STABLE_CELLS = dict(re.findall(r"^\| ([^|]+) \| ([^|]+)\|", PAGE, re.MULTILINE))

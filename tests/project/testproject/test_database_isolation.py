@@ -6,8 +6,6 @@ from django.db import connections
 from testproject.settings import database
 from tests.support.databases import get_test_database_names, reserve_process_number
 
-pytestmark = pytest.mark.essential
-
 BASE_NAME = str(database()["NAME"])
 CONFIGURED_NAMES = {"default": BASE_NAME, "other": f"{BASE_NAME}_other"}
 

@@ -44,7 +44,6 @@ def test_idempotent_task_passes(task: Task, order: Order) -> None:
     assert report.faults_injected >= 3
 
 
-@pytest.mark.essential
 def test_assert_idempotent_works_for_tasks_with_unique_keys(order: Order) -> None:
     idempotent.reenqueues_itself_with_limit.enqueue(order.pk)
     assert_idempotent(idempotent.reenqueues_itself_with_limit, order.pk)
@@ -82,7 +81,6 @@ def test_non_idempotent_task_can_pass_if_only_one_kind_of_fault_is_injected(orde
     assert report.faults_injected == 1
 
 
-@pytest.mark.essential
 def test_assertion_message_shows_where_fault_was_injected_and_what_changed(order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:
         assert_idempotent(non_idempotent.counts, order.pk, faults=["crash"])
