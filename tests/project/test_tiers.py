@@ -8,33 +8,20 @@ import pytest
 from testproject import MANAGE
 
 
-def run_collection(*arguments: str) -> str:
-    command = [sys.executable, "-m", "pytest", "-n0", "-q", "--collect-only", *arguments]
-    return subprocess.run(command, cwd=MANAGE.parent, capture_output=True, text=True).stdout
-
-
 def collect(*arguments: str) -> set[str]:
-    return {line for line in run_collection(*arguments).splitlines() if "::" in line}
+    command = [sys.executable, "-m", "pytest", "-n0", "-q", "--collect-only", *arguments]
+    output = subprocess.run(command, cwd=MANAGE.parent, capture_output=True, text=True).stdout
+    return {line for line in output.splitlines() if "::" in line}
 
 
 @pytest.mark.slow
-def test_keyword_searches_more_than_the_default_tier() -> None:
-    path = "tests/test_stored_text.py"
-    default_tier = collect("-o", f"testpaths={path}")
-    assert default_tier < collect("-o", f"testpaths={path}", "-k", "stored") == collect(path)
-
-
-@pytest.mark.slow
-def test_only_the_default_tier_says_that_it_omits_fast_tests() -> None:
-    path = "tests/test_stored_text.py"
-    assert "`pytest tests` runs them all" in run_collection("-o", f"testpaths={path}")
-    assert "`pytest tests` runs them all" not in run_collection(path)
-
-
-@pytest.mark.slow
-def test_marker_selects_the_same_tests_with_and_without_a_path() -> None:
-    path = "tests/test_stored_text.py"
-    assert collect("-o", f"testpaths={path}", "-m", "not slow") == collect(path, "-m", "not slow") != set()
+def test_stages_that_leave_out_the_default_tier_run_exactly_the_other_tests() -> None:
+    listed = ("tests/project/testproject", "tests/project/test_package.py")
+    paths = (*listed, "tests/project/typing")
+    option = ("-o", f"testpaths={' '.join(listed)}")
+    default_tier, others = collect(*option), collect(*option, "-m", "not readme", *paths)
+    assert default_tier and default_tier.isdisjoint(others)
+    assert default_tier | others == collect("-m", "slow or not slow", *paths)
 
 
 @pytest.mark.slow
