@@ -23,8 +23,9 @@ from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
 from ..monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
-from ..monitoring.health import HOUR, Problem, QueueHealth, QueueOverview
+from ..monitoring.health import HOUR, Problem
 from ..monitoring.overview import Overview, overview
+from ..monitoring.queue_health import QueueHealth, QueueOverview
 from ..monitoring.queues import format_job_count
 from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.tasks import summarize_tasks

@@ -28,9 +28,9 @@ from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
-from ..monitoring.health import QueueHealth, QueueOverview
 from ..monitoring.job_story.history import format_timestamp
 from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
+from ..monitoring.queue_health import QueueHealth, QueueOverview
 from ..monitoring.queues import QueueStatus, format_job_count
 from ..operations.queues import resume_queue, save_queue_pause, set_queue_concurrency
 from . import display

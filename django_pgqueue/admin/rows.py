@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from ..models import Failure, Job, LimitState, Queue, Schedule
     from ..monitoring.counts import CappedCount
-    from ..monitoring.health import QueueOverview
     from ..monitoring.limits import LimitStatus
+    from ..monitoring.queue_health import QueueOverview
     from ..monitoring.stalls import StalledConcurrencyLimit
     from ..monitoring.workers import WorkerWithAge
     from ..operations.schedules import ScheduleStatus

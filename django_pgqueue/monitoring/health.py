@@ -21,199 +21,9 @@ from .demand import fetch_worker_demand_by_queue
 from .failures import FailureGroup
 from .keys import mask_limit_keys
 from .postponed import PostponedTask
-from .queues import QueueStatus, format_job_count
+from .queue_health import QueueHealth, QueueOverview, estimate_time_since_last_claim, is_at_concurrency_limit
 from .stalls import ScheduleHealth, StalledConcurrencyLimit, fetch_unused_rate_limits
-from .stats import RecentQueueStats
 from .workers import WorkerHealth, WorkerStatus
-
-
-class QueueHealth(TextChoices):
-    """A one-word summary of a queue's status."""
-
-    IDLE = "idle", gettext_lazy("idle")
-    BUSY = "busy", gettext_lazy("busy")
-    PAUSED = "paused", gettext_lazy("paused")
-    BEHIND = "behind", gettext_lazy("behind")
-    STUCK = "stuck", gettext_lazy("stuck")
-    UNSERVED = "unserved", gettext_lazy("unserved")
-    UNKNOWN = "unknown", gettext_lazy("unknown")
-
-
-def classify_queue_health(
-    queue: QueueStatus,
-    *,
-    recent_stats: RecentQueueStats,
-    workers: Sequence[WorkerStatus],
-    thresholds: Thresholds,
-    wildcard_status: QueueStatus | None = None,
-) -> tuple[QueueHealth, str]:
-    """Classify a queue as idle, busy, paused, behind, stuck, unserved (without a worker) or unknown.
-
-    Return the classification and a translated explanation. `recent_stats` must cover at least the last hour.
-    `wildcard_status` is the status of the special queue name "*", which records a pause of all queues.
-    """
-    if queue.is_paused:
-        return QueueHealth.PAUSED, _describe_queue_pause(queue, wildcard_status)
-    # A job scheduled for later needs no worker yet. A running job already has one, even if it is draining.
-    due, due_age = queue.ready + queue.overdue, queue.oldest_due_age or timedelta(0)
-    needs_worker = due or queue.expired or queue.blocked
-    if needs_worker and not any(worker.serves(queue.name) for worker in workers):
-        return QueueHealth.UNSERVED, _describe_queue_without_worker(queue, workers)
-    if queue.expired_for is not None and queue.expired_for > thresholds.behind_after:
-        return QueueHealth.STUCK, _describe_expired_leases(queue)
-    if (
-        due
-        and due_age > thresholds.stuck_after
-        and _time_since_last_claim(queue, recent_stats) > thresholds.stuck_after
-        and _can_queue_start_job(queue, workers)
-    ):
-        return QueueHealth.STUCK, _(
-            "the oldest job has been due for %(time)s, and no job was claimed recently"
-        ) % {"time": queue.oldest_due_age_label}
-    if due and due_age > thresholds.behind_after:
-        return QueueHealth.BEHIND, _("the oldest job has been due for %(time)s") % {
-            "time": queue.oldest_due_age_label
-        }
-    if queue.has_count_timed_out:  # The counts are lower bounds, so 0 does not show that the queue is idle.
-        return QueueHealth.BUSY if due or queue.running else QueueHealth.UNKNOWN, _("counting timed out")
-    if due or queue.running:
-        text = _("%(due)s due, %(running)s running")
-        if queue.running and any(worker.prefetched for worker in workers if worker.serves(queue.name)):
-            text = _("%(due)s due, %(running)s running or prefetched")
-        return QueueHealth.BUSY, text % {
-            "due": format_job_count([queue], "ready", "overdue"),
-            "running": format_job_count([queue], "running"),
-        }
-    if queue.blocked:
-        return QueueHealth.IDLE, _("%(count)s blocked by limits or prerequisites") % {
-            "count": format_job_count([queue], "blocked")
-        }
-    return QueueHealth.IDLE, _("no job is due")
-
-
-def _is_at_concurrency_limit(queue: QueueStatus) -> bool:
-    return queue.concurrency is not None and queue.running >= queue.concurrency
-
-
-def _can_queue_start_job(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> bool:
-    """Return whether the queue is below its concurrency limit and a worker can take its jobs."""
-    if _is_at_concurrency_limit(queue):
-        return False
-    serving = [worker for worker in workers if worker.serves(queue.name)]
-    return any(worker.running + worker.prefetched < worker.concurrency for worker in serving)
-
-
-def _time_since_last_claim(queue: QueueStatus, recent_stats: RecentQueueStats) -> timedelta:
-    """Estimate how long ago a worker last claimed a job from the queue.
-
-    Statistics are stored per minute, so the time is measured from the end of that minute. Return
-    `timedelta.max` if there was no recent claim.
-    """
-    if recent_stats.claimed_at is None:
-        return timedelta.max
-    return queue.at - recent_stats.claimed_at - timedelta(minutes=1)
-
-
-def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | None) -> str:
-    paused_queue, parts = queue, []
-    if not queue.has_pause:
-        paused_queue, parts = wildcard_status or queue, [_("every queue is paused")]
-    parts.append(
-        _("by %(who)s") % {"who": paused_queue.paused_by} if paused_queue.paused_by else _("by an operator")
-    )
-    if paused_queue.paused_at is not None:
-        parts.append(_("%(time)s ago") % {"time": format_duration(queue.at - paused_queue.paused_at)})
-    if paused_queue.resume_at is not None:
-        parts.append(_("for another %(time)s") % {"time": format_duration(paused_queue.resume_at - queue.at)})
-    return ", ".join(parts)
-
-
-def _describe_queue_without_worker(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> str:
-    if any(worker.health == WorkerHealth.ALIVE for worker in workers):
-        reason = _("no running worker serves this queue")
-    else:
-        reason = _("no worker is alive")
-    due = queue.ready + queue.overdue
-    if not due or queue.has_count_timed_out:
-        return reason
-    text = ngettext(
-        "%(reason)s; %(count)s job has been due for %(time)s",
-        "%(reason)s; %(count)s jobs are due, the oldest for %(time)s",
-        due,
-    )
-    return text % {
-        "reason": reason,
-        "count": format_job_count([queue], "ready", "overdue"),
-        "time": queue.oldest_due_age_label or format_duration(ZERO_DURATION),
-    }
-
-
-def _describe_expired_leases(queue: QueueStatus) -> str:
-    text = ngettext(
-        "the lease of %(count)s job expired %(time)s ago, and no worker has reclaimed it",
-        "the leases of %(count)s jobs have expired, the first %(time)s ago, and no worker has reclaimed them",
-        queue.expired,
-    )
-    return text % {
-        "count": CappedCount(queue.expired, is_partial=queue.has_count_timed_out),
-        "time": format_duration(queue.expired_for or timedelta(0)),
-    }
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueOverview:
-    """A queue's job counts, recent statistics, workers and health. `reason` explains `health`.
-
-    `longest_running` and `oldest_blocked` are None if the queue has no such job.
-    """
-
-    status: QueueStatus
-    five_minutes: RecentQueueStats
-    hour: RecentQueueStats
-    served_by: tuple[str, ...]
-    health: QueueHealth
-    reason: str
-    longest_running: JobWithAge | None = None
-    oldest_blocked: JobWithAge | None = None
-
-    @property
-    def name(self) -> str:
-        """The queue's name."""
-        return self.status.name
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReclaimedJob:
-    """A job that was claimed again because the previous worker lost its lease.
-
-    `worker` is the previous worker, and `generation` is the number of that worker's claim. `task` can be
-    empty if the job has been deleted.
-
-    `is_rejected` is true if the previous worker still tried to save a result. In that case, `at` is when the
-    result was rejected, and `late_by` is how long after losing the job that happened. Otherwise, `at` is when
-    the job was claimed again. `is_failure` is true if the rejected result was a failure.
-    """
-
-    job_id: int
-    task: str
-    generation: int
-    current_generation: int | None
-    worker: str
-    is_rejected: bool
-    late_by: timedelta | None
-    at: datetime
-    is_failure: bool = False
-
-    @property
-    def reason(self) -> str:
-        """An explanation of why the job ran again, for `pgqueue status`."""
-        if not self.is_rejected:
-            return f"generation {self.generation} did not finish before its lease expired"
-        reason = (
-            f"generation {self.generation} was superseded by generation {self.current_generation}, "
-            f"and its {'failure report' if self.is_failure else 'completion'} was rejected"
-        )
-        return reason if self.late_by is None else f"{reason} {format_duration(self.late_by)} later"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -410,7 +220,7 @@ def _find_unused_rate_problems(
         if queue.health in (QueueHealth.BUSY, QueueHealth.BEHIND)
         and queue.status.ready
         and queue.status.blocked
-        and not _is_at_concurrency_limit(queue.status)
+        and not is_at_concurrency_limit(queue.status)
     ]
     limits = fetch_unused_rate_limits(names, thresholds.behind_after, using=using) if names else []
     for limit, key in zip(limits, mask_limit_keys([each.key for each in limits], using=using), strict=True):
@@ -469,7 +279,7 @@ def _find_late_unserved_queues(queues: Sequence[QueueOverview], threshold: timed
         # If only some blocked jobs were read, another queue's backlog must not hide this queue.
         oldest = queue.oldest_blocked
         blocked_for = oldest.age if oldest and not oldest.is_partial else timedelta.max
-        idle_for = _time_since_last_claim(queue.status, queue.hour)
+        idle_for = estimate_time_since_last_claim(queue.status, queue.hour)
         if _get_longest_job_delay(queue) > threshold:
             late.add(queue.name)
         elif queue.status.blocked and min(blocked_for, idle_for) > threshold:

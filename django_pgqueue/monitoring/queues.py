@@ -5,9 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from .. import conf
-from ..constants import (
-    ALL_QUEUES,
-)
+from ..constants import ALL_QUEUES
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..policies.queues import IS_PAUSED

@@ -13,9 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from .. import conf
-from ..constants import (
-    ALL_QUEUES,
-)
+from ..constants import ALL_QUEUES
 from ..db.sql import fetch_all
 from ..formatting import attach_units, format_number
 from ..models import Worker

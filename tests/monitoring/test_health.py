@@ -6,14 +6,8 @@ from typing import Any
 import pytest
 
 from django_pgqueue.conf import Thresholds
-from django_pgqueue.monitoring.health import (
-    QueueHealth,
-    QueueOverview,
-    Severity,
-    classify_queue_health,
-    find_queue_problems,
-    find_worker_problems,
-)
+from django_pgqueue.monitoring.health import Severity, find_queue_problems, find_worker_problems
+from django_pgqueue.monitoring.queue_health import QueueHealth, QueueOverview, classify_queue_health
 from django_pgqueue.monitoring.queues import QueueStatus
 from django_pgqueue.monitoring.stats import RecentQueueStats
 from django_pgqueue.monitoring.workers import WorkerHealth, WorkerStatus

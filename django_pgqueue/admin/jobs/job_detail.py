@@ -34,12 +34,7 @@ from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.job_story.answers import fetch_shown_answers
-from ...monitoring.job_story.explain import (
-    JobHistory,
-    PrerequisiteOrDependentList,
-    get_dependents,
-    get_job_history,
-)
+from ...monitoring.job_story.explain import JobHistory, get_job_history
 from ...monitoring.job_story.history import (
     MAX_HISTORY_ROWS,
     AttemptRecord,
@@ -47,6 +42,7 @@ from ...monitoring.job_story.history import (
     fetch_job_with_history_fields,
     format_timestamp,
 )
+from ...monitoring.job_story.related_jobs import PrerequisiteOrDependentList, get_dependents
 from ...monitoring.job_story.workflows import StageProgress, get_workflow_progress
 from ...monitoring.keys import mask_job_keys
 from ...redaction import redact_secrets

@@ -13,8 +13,8 @@ from ...db.connections import enable_autocommit
 from ...log import escape_unprintable
 from ...models import Queue
 from ...models.querysets import HAS_ACTIVE_PAUSE
-from ...monitoring.health import QueueOverview
 from ...monitoring.overview import fetch_queue_overviews, is_queue_in_use
+from ...monitoring.queue_health import QueueOverview
 from ...monitoring.queues import format_job_count
 from ...operations.queues import validate_queue_name
 from ..base import (

@@ -18,9 +18,10 @@ from ...constants import STATUS_TIMEOUT
 from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
-from ...monitoring.health import OldestDatabaseSnapshot, QueueHealth, QueueOverview, ReclaimedJob, Severity
+from ...monitoring.health import OldestDatabaseSnapshot, Severity
 from ...monitoring.limits import LimitStatus, fetch_paused_limits
-from ...monitoring.overview import Overview, fetch_recently_reclaimed_jobs
+from ...monitoring.overview import Overview, ReclaimedJob, fetch_recently_reclaimed_jobs
+from ...monitoring.queue_health import QueueHealth, QueueOverview
 from ...monitoring.queues import format_job_count
 from ...monitoring.workers import WorkerHealth, WorkerStatus
 from ..base import (

@@ -16,8 +16,9 @@ from prometheus_client.registry import Collector
 from ...constants import JobWriteKind, Verdict
 from ...jobs.rejections import REJECTION_COUNTER
 from ..demand import ANY_QUEUE
-from ..health import NO_WORKER, PROBLEM_TITLES, QueueHealth, QueueOverview, Severity
+from ..health import NO_WORKER, PROBLEM_TITLES, Severity
 from ..overview import Overview
+from ..queue_health import QueueHealth, QueueOverview
 from ..stats import (
     DURATION_BOUNDS,
     MAX_TRACKED_ATTEMPTS,

@@ -8,18 +8,7 @@ from datetime import datetime, timedelta, tzinfo
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, cast
 
-from django.db.models import (
-    Case,
-    Exists,
-    F,
-    Func,
-    JSONField,
-    OuterRef,
-    Q,
-    QuerySet,
-    TextChoices,
-    When,
-)
+from django.db.models import Case, Exists, F, Func, JSONField, OuterRef, Q, QuerySet, TextChoices, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import JSONObject, Left, Now, Right
 from django.utils import timezone
@@ -770,3 +759,14 @@ def _build_job_finished_entry(job: HistoryJob) -> HistoryEntry:
     return HistoryEntry(
         at=job.finished_at, category=category, title=_("Finished as %(state)s") % {"state": label}
     )
+
+
+def build_message(template: str, **parts: JobHistoryMessageValue) -> JobHistoryMessage:
+    """Return a message whose `parts` fill the placeholders of a translated template."""
+    return JobHistoryMessage(template=template, parts=parts)
+
+
+def get_failure_display_name(failure: HistoryFailure) -> str:
+    """Return the exception's unqualified class name, or the kind of failure if there was no exception."""
+    kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
+    return failure.exception_class.rpartition(".")[2] or kind
