@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import DoNotRetry, Limit, Rate, Retry, chain, group, operations, task
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.health import find_hung_job_problems
 from django_pgqueue.monitoring.stalls import fetch_stalled_limits
@@ -204,3 +204,15 @@ def test_job_that_holds_a_key_for_long_is_reported(is_running, admin_client) -> 
 
 def test_unblocking_statement_fits_the_cache_of_psycopg() -> None:
     assert len(UNBLOCK_JOBS.encode()) <= 4096
+
+
+def test_hung_job_is_reported_while_an_ordered_job_lowers_the_stored_concurrency() -> None:
+    first, _ = deliver.enqueue_many([(0,), (1,)]).ids
+    unblock()
+    claim_one()
+    LimitState.objects.update(concurrency=5)  # The stored rule can be out of date.
+    Job.objects.update(enqueued_at=Now() - HOUR, run_after=Now() - HOUR, last_attempted_at=Now() - HOUR)
+    assert operations.limit_status([KEY])[0].is_full
+    assert [limit.longest_running.job_id for limit in fetch_stalled_limits(MINUTE, using="default")] == [
+        first
+    ]
