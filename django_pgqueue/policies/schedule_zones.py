@@ -65,9 +65,9 @@ def _runs_in_every_hour(rule: ScheduleRule) -> bool:
 def guess_first_due_time(rule: ScheduleRule, saved: datetime, last: datetime | None) -> datetime:
     """Return the saved time of the next run, or the earlier occurrence to which a change of time zone has moved it.
 
-    This is for a row that does not record the old zone. Choose the nearest occurrence, if some zone reaches its local
-    time at or after `saved`. A rule with several times of day is left alone, because its nearest occurrence may belong
-    to another run.
+    This is for a run that an update of the time zone database has moved. The zone keeps its name, so the row cannot
+    tell in which direction. Choose the nearest occurrence, if some zone reaches its local time at or after `saved`.
+    A rule with several times of day is left alone, because its nearest occurrence may belong to another run.
     """
     if all(part.isdecimal() for part in rule.text.split()[:2]):  # The minute and the hour.
         wait = rule.after(saved - SECOND) - saved
