@@ -1,19 +1,33 @@
 """The job to which the running code belongs, and the helpers that let an interruption reach its task."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from .exceptions import INTERRUPTIONS, SOFT_TIMEOUT_ERRORS
 
-if TYPE_CHECKING:
-    from .jobs.running.local_job import LocalJob
+
+class RunningJob(Protocol):
+    """The part of `jobs.running.local_job.LocalJob` that lower layers use. They cannot name the attributes' types."""
+
+    using: str
+    lease: Any
+    options: Any
+    connections: Any
+    interrupt_scope: Any
+    stop_reason: Any
+    usage: Any
+    log: Any
+
+    @property
+    def has_ended(self) -> bool: ...
+
+    def raise_if_interrupted(self, *, query_error: Exception | None = None) -> None: ...
+
 
 # The job to which the running code belongs, or None. The executor sets this in each attempt's own context.
-CURRENT_JOB: ContextVar[LocalJob | None] = ContextVar("django_pgqueue_job", default=None)
+CURRENT_JOB: ContextVar[RunningJob | None] = ContextVar("django_pgqueue_job", default=None)
 
 
 def reraise_interruption(error: BaseException, *, only_in_task: bool = False) -> None:

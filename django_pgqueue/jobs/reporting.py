@@ -4,13 +4,11 @@ The backend, the worker and maintenance call these functions. Signal receivers c
 Each finished attempt has one log record, at level ERROR if the job has failed permanently.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from django.tasks import TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
@@ -33,16 +31,19 @@ from ..signals import (
     send_signal,
     should_send_signal,
 )
-from ..tasks.backends import get_signal_sender
+from ..tasks.backends import get_signal_sender, is_queue_backend
 from ..tasks.registry import find_imported_task
 from ..tracebacks import FormattedException, get_loggable_exception
 from .lease import Lease
 from .outcomes import AttemptOutcome, JobEndedByQueue, OutcomeSaveResult
-from .results import LOST_RESULT, JobError, add_earlier_errors, task_result_from_job, task_result_from_lease
-
-if TYPE_CHECKING:
-    from ..backend import PgQueueBackend
-    from .running.store import JobStore
+from .results import (
+    LOST_RESULT,
+    FailureStore,
+    JobError,
+    add_earlier_errors,
+    task_result_from_job,
+    task_result_from_lease,
+)
 
 
 def send_task_enqueued(sender: type, results: Iterable[TaskResult]) -> None:
@@ -56,14 +57,15 @@ def send_task_enqueued_for_jobs(backend: BaseTaskBackend, job_ids: Iterable[int]
     """Send `task_enqueued` for new jobs in the database `using`, except those that have already been deleted."""
 
     def iter_results() -> Iterator[TaskResult]:
+        assert is_queue_backend(backend)
         for job_id in job_ids:
             with suppress(TaskResultDoesNotExist):
-                yield cast("PgQueueBackend", backend).get_result(str(job_id), using=using)
+                yield backend.get_result(str(job_id), using=using)
 
     send_task_enqueued(type(backend), iter_results())
 
 
-def send_task_started(lease: Lease, task: Task, store: JobStore) -> None:
+def send_task_started(lease: Lease, task: Task, store: FailureStore) -> None:
     """Send Django's `task_started` signal for a job that is about to run, unless nothing would receive or log it."""
     if should_send_signal(task_started, logging.INFO):
         result = task_result_from_lease(lease, status=TaskResultStatus.RUNNING, task=task)
@@ -85,7 +87,7 @@ def _needs_task_finished_signal(state: str | None) -> bool:
     return state == State.CANCELLED and has_receivers(task_finished)
 
 
-def send_job_finished_signals(write_result: OutcomeSaveResult, store: JobStore) -> None:
+def send_job_finished_signals(write_result: OutcomeSaveResult, store: FailureStore) -> None:
     """Send the `task_finished` and `job_failed` signals, as applicable, after a job's attempt has ended."""
     if write_result.outcome.is_retried_as_new_job:
         return

@@ -23,8 +23,9 @@ from ..conf.email import (
     is_addressed_to_admins,
 )
 from ..constants import EMAIL_REPORT_TASK, EMAIL_TASK
-from ..current_job import CURRENT_JOB, reraise_interruption, suppress_errors
+from ..current_job import reraise_interruption, suppress_errors
 from ..exceptions import InvalidPayload
+from ..jobs.running.local_job import CURRENT_JOB
 from ..log import REPORTED_TASK, log_extra, logger
 from ..retry import Backoff
 from ..tasks.backends import is_queue_backend

@@ -3,13 +3,11 @@
 The task's path and arguments come from a person, so the path is only looked up, never imported.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal
 
 from django.db import transaction
 from django.db.models import Max
@@ -28,11 +26,9 @@ from ..serialization import (
     sanitize_text,
 )
 from ..tasks.arguments import check_task_arguments
+from ..tasks.backends import get_database_for_new_jobs
 from ..tasks.base import PgTask
 from ..tasks.registry import find_discovered_task, get_imported_task_paths
-
-if TYPE_CHECKING:
-    from ..backend import PgQueueBackend
 
 
 class CannotEnqueue(ValueError):
@@ -79,7 +75,7 @@ def enqueue_task(
 def _enqueue_and_record(
     task: PgTask[..., Any], args: list[Any], kwargs: dict[str, Any], *, by: str
 ) -> EnqueueResult:
-    database = cast("PgQueueBackend", task.get_backend()).database
+    database = get_database_for_new_jobs(task.backend)
     events = Event.objects.using(database)
     with transaction.atomic(using=database):
         last_event_id = events.aggregate(id=Max("pk", default=0))["id"]

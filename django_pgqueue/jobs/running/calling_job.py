@@ -12,14 +12,13 @@ from typing import Any
 
 from django.db import IntegrityError, connections
 
-from ...current_job import CURRENT_JOB
 from ...db.connections import in_application_transaction
 from ..idempotency import derive_key, get_job_key
 from .claimed_job import Phase
 from .context import write_side_effect_result
 from .fingerprints import take_fingerprint
 from .guards import raise_if_ended_by_shutdown
-from .local_job import LocalJob
+from .local_job import CURRENT_JOB, LocalJob
 from .reconnect import retry_while_database_unavailable, return_pooled_connection
 from .usage import CURRENT_ONCE_NAME
 

@@ -23,11 +23,11 @@ from django.db.transaction import Atomic, TransactionManagementError, get_connec
 from psycopg.pq import TransactionStatus
 from psycopg.rows import scalar_row
 
-from ...current_job import CURRENT_JOB
 from ...db.connections import force_close_connection, get_atomic_blocks
 from ...db.driver import execute_with_timeout
 from ...db.errors import is_query_cancelled
 from ...exceptions import DoNotRetry
+from ...jobs.running.local_job import CURRENT_JOB
 
 # An unresponsive server must not use up the time that an interrupted task has for its cleanup.
 ROLLBACK_TIMEOUT_SECONDS = 1.0
