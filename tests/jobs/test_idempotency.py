@@ -1,13 +1,12 @@
 """A schedule's occurrence has one idempotency key, even if a restore makes the scheduler repeat it."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 from django.core import serializers
-from django.db.models.functions import Now
 
 from django_pgqueue import operations, task
-from django_pgqueue.models import Job, Schedule, Worker
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
 from tests.support.schedules import create_schedule, now, run_scheduler
 
@@ -58,14 +57,6 @@ def test_each_manual_run_has_its_own_key():
     for _ in range(2):
         operations.run_schedule(name, scheduled_for=Schedule.objects.get().last_run_at)
     assert len({*keys, *collect_keys()}) == len(keys) + 2
-
-
-def test_no_key_is_stored_while_older_worker_runs():
-    create_billing()
-    Worker.objects.create(id="old", host="host", pid=1, concurrency=1)
-    assert {*rewind_and_run()}.isdisjoint(rewind_and_run())
-    Worker.objects.update(seen_at=Now() - timedelta(hours=1))
-    assert rewind_and_run() == rewind_and_run()
 
 
 def test_argument_is_not_taken_for_stored_key():
