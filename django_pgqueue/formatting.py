@@ -4,6 +4,7 @@ import re
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 
+from django.db.models import TextChoices
 from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import get_language
@@ -23,6 +24,11 @@ def format_number(number: float) -> str:
     """Format a number with localized thousands separators, such as "10,000"."""
     # Commands deactivate translation, which leaves no locale to group the digits.
     return number_format(number, use_l10n=True, force_grouping=True) if get_language() else f"{number:,}"
+
+
+def format_choice(choices: type[TextChoices], value: str) -> str:
+    """Return the translated label of a stored value, or the value itself if a newer release has written it."""
+    return str(choices(value).label) if value in choices.values else value
 
 
 def format_duration(duration: timedelta) -> str:

@@ -43,11 +43,8 @@ def use_database(alias: str) -> Iterator[None]:
     """
     if alias not in connections:
         raise ValueError(f"There is no alias {alias!r} in DATABASES ({', '.join(connections)}).")
-    token = SELECTED_DATABASE.set(alias)
-    try:
+    with SELECTED_DATABASE.set(alias):
         yield
-    finally:
-        SELECTED_DATABASE.reset(token)
 
 
 class QueueRouter:

@@ -13,11 +13,7 @@ from ..constants import JobWriteKind, Verdict
 from ..db.errors import process_batch_isolating_errors
 from ..db.sql import CLAIM_ARRAYS, claimed_at_sql, fetch_all, unnest_sql
 from ..models import Job
-from .lease import (
-    Lease,
-    LeaseKey,
-    build_lease_sql_params,
-)
+from .lease import Lease, LeaseKey, build_lease_sql_params
 from .rejections import RejectedWrite, diagnose_failed_job_updates
 
 
@@ -54,7 +50,8 @@ def extend_leases(leases: Sequence[Lease], *, using: str) -> Renewal:
     errors: dict[LeaseKey, DatabaseError] = {}
 
     def extend_lease_batch(batch: Sequence[Lease]) -> None:
-        rows.extend(_execute_lease_renewal(batch, using))
+        durations = [lease.duration for lease in batch]
+        rows.extend(fetch_all(RENEW, {**build_owned_job_params(batch), "leases": durations}, using))
 
     process_batch_isolating_errors(
         extend_lease_batch, ordered, lambda lease, error: errors.update({lease.key: error})
@@ -99,13 +96,9 @@ RENEW = f"""
 """
 
 
-def _execute_lease_renewal(leases: Sequence[Lease], using: str) -> list[Any]:
-    params = {
-        **build_lease_sql_params(leases),
-        "leases": [lease.duration for lease in leases],
-        "stricts": [lease.is_strict for lease in leases],
-    }
-    return fetch_all(RENEW, params, using)
+def build_owned_job_params(leases: Sequence[Lease]) -> dict[str, Any]:
+    """Return the parameters of LOCK_OWNED_JOBS."""
+    return {**build_lease_sql_params(leases), "stricts": [lease.is_strict for lease in leases]}
 
 
 def _ignore_lease_expiry_of_locked_jobs(

@@ -1,6 +1,6 @@
 """The `Prerequisite` model, which stores the dependencies between the jobs of a workflow."""
 
-from itertools import islice
+from itertools import batched
 from typing import Any
 
 from django.db import models
@@ -58,6 +58,5 @@ def forget_done_jobs(jobs: models.QuerySet[Any], *, using: str) -> None:
     is_unneeded = models.Q(position__lt=RETURNED_BY_POSITION) | models.Q(position__lt=0, allow_failure=True)
     unneeded = Prerequisite.objects.using(using).filter(is_unneeded).exclude(position=RETURNED_BY_POSITION)
     # With a subquery, the planner could read every pruned dependency.
-    ids = iter(done.using(using).values_list("pk", flat=True))
-    while batch := list(islice(ids, 10_000)):
+    for batch in batched(done.using(using).values_list("pk", flat=True), 10_000, strict=False):
         unneeded.filter(depends_on_id__in=batch).delete()

@@ -14,7 +14,7 @@ from ..constants import (
 )
 from ..db.connections import atomic_without_jit
 from ..db.sql import fetch_all, fetch_dicts
-from ..formatting import get_first_line
+from ..formatting import format_choice, get_first_line
 from ..models.querysets import build_same_header_sql
 from .counts import CappedCount
 from .tasks import FAILING_RATE
@@ -83,7 +83,7 @@ class FailureGroup:
 
 def format_failure_cause(exception_class: str, kind: str) -> str:
     """Return the exception class, or the translated kind of failure if there was no exception."""
-    return exception_class or str(FailureKind(kind).label if kind in FailureKind.values else kind)
+    return exception_class or format_choice(FailureKind, kind)
 
 
 _NEWEST_FAILURES = """

@@ -13,6 +13,7 @@ from django.db.models.functions import Now
 from django.test import Client
 
 from django_pgqueue import operations
+from django_pgqueue.db.connections import _set_locally
 from django_pgqueue.models import Failure, Job, LimitState, Rejection, Worker
 from django_pgqueue.monitoring import counts
 from django_pgqueue.monitoring.exporters.prometheus import QueueMetrics, render_metrics
@@ -216,7 +217,8 @@ def test_true_numbers_are_shown_among_a_million_jobs(
 ) -> None:
     # Disable every statement timeout, so that a slow machine shows the same numbers.
     monkeypatch.setattr(
-        "django_pgqueue.db.connections._SET_STATEMENT_TIMEOUT", "SELECT %s, set_config('jit', %s, true)"
+        "django_pgqueue.db.connections._set_locally",
+        lambda alias, jit="off", **timeouts: _set_locally(alias, jit=jit),
     )
     with connection.cursor() as cursor:
         cursor.execute(INSERT_MILLION_JOBS)

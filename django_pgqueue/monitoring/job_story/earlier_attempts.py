@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext as _
 
 from ...constants import WAITING_STATES, EventKind, FailureKind, JobWriteKind
-from ...formatting import format_number
+from ...formatting import format_choice, format_number
 from .history import (
     AttemptRecord,
     AttemptStatus,
@@ -281,9 +281,6 @@ def _summarize_rejected_writes(
     rejections: Sequence[tuple[RejectedWriteRecord, AttemptRecord]],
 ) -> JobHistoryMessage:
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
-    action = (
-        JobWriteKind(rejection.action).label if rejection.action in JobWriteKind.values else rejection.action
-    )
     template = (
         _("A stale write was rejected: {action} by generation {generation} at {at}.")
         if len(rejections) == 1
@@ -293,6 +290,6 @@ def _summarize_rejected_writes(
         template,
         count=str(len(rejections)),
         at=rejection.created_at,
-        action=str(action),
+        action=format_choice(JobWriteKind, rejection.action),
         generation=str(attempt.generation),
     )

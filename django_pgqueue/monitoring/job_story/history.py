@@ -31,7 +31,7 @@ from ...constants import (
     Verdict,
 )
 from ...db.sql import LACKS_RESULT
-from ...formatting import clamp_datetime_for_display, format_duration, format_number
+from ...formatting import clamp_datetime_for_display, format_choice, format_duration, format_number
 from ...jobs.late_results import build_death_failures
 from ...models import Answer, Event, Failure, Job, Prerequisite, Queue, Rejection
 from ...models.event import POSTPONEMENT_END_EVENTS, select_postponement
@@ -635,7 +635,7 @@ def build_failure_entry(failure: HistoryFailure) -> HistoryEntry:
             title=_("A prerequisite did not succeed"),
             detail=failure.message_start,
         )
-    label = FailureKind(failure.kind).label if failure.kind in FailureKind.values else failure.kind
+    label = format_choice(FailureKind, failure.kind)
     message = failure.message_start
     if failure.lease_expired_at:
         expiry = _("Lease expiry: %(at)s.") % {"at": format_timestamp(failure.lease_expired_at)}
@@ -684,10 +684,8 @@ def describe_rejected_write_lateness(verdict: str, late_by: timedelta) -> str:
 
 
 def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
-    action = (
-        JobWriteKind(rejection.action).label if rejection.action in JobWriteKind.values else rejection.action
-    )
-    verdict = Verdict(rejection.verdict).label if rejection.verdict in Verdict.values else rejection.verdict
+    action = format_choice(JobWriteKind, rejection.action)
+    verdict = format_choice(Verdict, rejection.verdict)
     detail = []
     if rejection.verdict == Verdict.SUPERSEDED and rejection.current_generation == rejection.generation:
         detail.append(
@@ -708,7 +706,7 @@ def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
 
 
 def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> HistoryEntry:
-    label = EventKind(event.kind).label if event.kind in EventKind.values else event.kind
+    label = format_choice(EventKind, event.kind)
     title = _("%(what)s, generation %(generation)s") % {
         "what": capfirst(label),
         "generation": event.generation,
@@ -751,9 +749,7 @@ def _build_cancel_request_entry(job: HistoryJob) -> HistoryEntry:
 
 
 def _build_job_finished_entry(job: HistoryJob) -> HistoryEntry:
-    is_known_state = job.state in State.values
-    label = State(job.state).label if is_known_state else job.state
-    category = job.state if is_known_state else "plain"
+    label, category = format_choice(State, job.state), job.state if job.state in State.values else "plain"
     if job.shown_state == SHOWN_AS_RETRIED:
         label, category = _("retried"), "plain"
     return HistoryEntry(
@@ -768,5 +764,4 @@ def build_message(template: str, **parts: JobHistoryMessageValue) -> JobHistoryM
 
 def get_failure_display_name(failure: HistoryFailure) -> str:
     """Return the exception's unqualified class name, or the kind of failure if there was no exception."""
-    kind = str(FailureKind(failure.kind).label) if failure.kind in FailureKind.values else failure.kind
-    return failure.exception_class.rpartition(".")[2] or kind
+    return failure.exception_class.rpartition(".")[2] or format_choice(FailureKind, failure.kind)
