@@ -95,7 +95,7 @@ def render_exceptions() -> str:
     return format_list(
         (f"`{name}`", get_summary(cls))
         for name, cls in inspect.getmembers(exceptions, inspect.isclass)
-        if cls.__module__ == exceptions.__name__
+        if cls.__module__ == exceptions.__name__ and issubclass(cls, BaseException)
     )
 
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TypeGuard, cast
 
@@ -12,53 +12,11 @@ from django.utils.translation import gettext_noop
 from ..compat import TaskResult
 from ..constants import RUN_AFTER, State, parse_row_id
 from ..db.routing import get_queue_database, require_selected_database
+from ..jobs.results import OperationResult as OperationResult
 from ..models import Job
 from ..tasks.backends import get_task_backend_databases
 
 type JobReference = int | str | TaskResult | Job
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OperationResult:
-    """The result of an operation on one job or on several. It is false if no job was changed.
-
-    A true result can still have skipped jobs. `str()` describes the result for a person.
-
-    Attributes:
-        message: What was done, or why not. For an iterable or a queryset, this is a summary of the counts.
-        outcomes: The number of changed jobs, by outcome, such as `"ready"` or `"cancellation requested"`.
-        skipped: The number of unchanged jobs, by reason, such as `"is running"` or `"no longer exists"`.
-        state: The job's current state. Empty if it is unknown or the job no longer exists, and for an iterable
-            or a queryset.
-        holder: The ID of the job that has the same unique key, if that prevented the operation. `None` for an
-            iterable or a queryset.
-        prerequisite: The ID of the earlier workflow step that prevented a retry. `None` for an iterable or a
-            queryset.
-        later_steps: The IDs of the workflow steps that were cancelled or retried because of the changed jobs.
-            `changed` does not count them. The steps after a running job are cancelled when that job stops.
-    """
-
-    message: str
-    outcomes: Mapping[str, int] = field(default_factory=dict, hash=False)
-    skipped: Mapping[str, int] = field(default_factory=dict, hash=False)
-    state: str = ""
-    holder: int | None = None
-    prerequisite: int | None = None
-    later_steps: frozenset[int] = field(default=frozenset(), compare=False, repr=False)
-
-    @property
-    def changed(self) -> int:
-        """The number of changed jobs."""
-        return sum(self.outcomes.values())
-
-    def __bool__(self) -> bool:
-        return bool(self.outcomes)
-
-    def __str__(self) -> str:
-        if count := len(self.later_steps):
-            return f"{self.message}; this also changes {count:,} later step{'' if count == 1 else 's'}"
-        other_id = self.holder or self.prerequisite
-        return self.message if other_id is None else f"{self.message}: job {other_id}"
 
 
 def build_job_changed_result(state: str) -> OperationResult:
