@@ -432,5 +432,5 @@ def test_spawned_child_of_another_version_takes_no_job(project: Project) -> None
         finally:
             worker.terminate()
             worker.communicate()
-    assert "has changed from 0.0.9 (protocol 2) to" in message
+    assert "has changed from 0.0.9 (protocol 3) to" in message
     assert project.sql("SELECT state, attempts FROM django_pgqueue_job") == [("ready", 0)]
