@@ -14,6 +14,7 @@ from .memory import measure_memory
 from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
 from .results import Results
+from .scaling import measure_emails, measure_queues, measure_waiting_keys
 from .server import LATEST_RESULTS, server_url
 from .sharing import measure_sharing
 from .workloads import measure_mixed_jobs, measure_workloads
@@ -33,6 +34,9 @@ BENCHMARKS = {
     "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,
     "sharing": measure_sharing,
+    "emails": measure_emails,
+    "queues": measure_queues,
+    "waiting-keys": measure_waiting_keys,
 }
 
 

@@ -49,6 +49,7 @@ class WorkloadSizes:
     feature_growth: int = 100
     feature_repeats: int = 5
     sharing_rounds: int = 3
+    scaling_rounds: int = 1  # Counts and CPU times vary little.
     waiting_jobs: tuple[int, int] = (100, 100_000)
 
 

@@ -23,6 +23,7 @@ class MailServer:
 
     port: int
     certificate: Path
+    reply_seconds: float
     messages: int = 0
     connected_after: list[int] = field(default_factory=list)
 
@@ -38,7 +39,7 @@ class MailServer:
 class SlowSession(SMTP):
     async def push(self, status: str) -> None:
         if status[3:4] != "-":  # The last line of a reply.
-            await asyncio.sleep(REPLY_SECONDS)
+            await asyncio.sleep(self.event_handler.reply_seconds)
         await super().push(status)
 
 
@@ -48,7 +49,7 @@ class SlowController(Controller):
 
 
 @contextmanager
-def run_mail_server() -> Iterator[MailServer]:
+def run_mail_server(reply_seconds: float = REPLY_SECONDS) -> Iterator[MailServer]:
     """Run the server on a thread, with a new self-signed certificate."""
     certificate, key = WORK / "smtp.crt", WORK / "smtp.key"
     options = "req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1"
@@ -58,7 +59,7 @@ def run_mail_server() -> Iterator[MailServer]:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(certificate, key)
     with socket.create_server(("127.0.0.1", 0)) as probe:
-        server = MailServer(probe.getsockname()[1], certificate)
+        server = MailServer(probe.getsockname()[1], certificate, reply_seconds)
     controller = SlowController(
         server, "127.0.0.1", server.port, server_hostname="localhost", tls_context=context
     )

@@ -27,9 +27,10 @@ if _library.backend:
     TASKS = {"default": {"BACKEND": _library.backend, "QUEUES": []}}
 
 if _smtp_port := int(os.environ.get("BENCHMARK_SMTP_PORT", "0")):
+    _use_tls = "BENCHMARK_SMTP_PLAIN" not in os.environ
     MAILERS = {
         "default": {"BACKEND": "django_pgqueue.mail.EmailBackend", "OPTIONS": {"using": "smtp"}},
-        "smtp": {"OPTIONS": {"host": "127.0.0.1", "port": _smtp_port, "use_tls": True}},
+        "smtp": {"OPTIONS": {"host": "127.0.0.1", "port": _smtp_port, "use_tls": _use_tls}},
     }
 
 CELERY_APP = "benchmarks.adapters.celery"

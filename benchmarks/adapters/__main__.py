@@ -88,6 +88,7 @@ COMMANDS = {
     "feature": lambda *arguments: import_module("benchmarks.adapters.features").time_case(*arguments),
     "wait": lambda *arguments: import_module("benchmarks.adapters.features").time_wait(*arguments),
     "wake-up": lambda *arguments: import_module("benchmarks.adapters.answers").time_wake_up(*arguments),
+    "scaling": lambda name, *arguments: vars(import_module("benchmarks.adapters.scaling"))[name](*arguments),
 }
 
 print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))
