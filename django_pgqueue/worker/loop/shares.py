@@ -25,8 +25,8 @@ MAX_DELAY_SHARE = 0.2
 MIN_JOB_SECONDS = 0.002  # A slot needs about this long even for an empty task.
 # The longest time for which a slow queue lets the others go first after one of its jobs.
 MAX_YIELD_SECONDS = 60.0
-# Bounds the memory if a project generates queue names.
-MAX_TRACKED_QUEUES = 1000
+# Bounds the memory for queues without ready jobs, if a project generates queue names.
+MAX_EMPTY_QUEUES = 1000
 
 
 class ClaimStep(NamedTuple):
@@ -54,8 +54,6 @@ class SlotShares:
 
     def record_outcomes(self, outcomes: Sequence[AttemptOutcome]) -> None:
         """Update the average duration of each queue's jobs."""
-        if len(self._usage) > MAX_TRACKED_QUEUES:
-            self._usage.clear()
         durations: dict[str, list[float]] = {}
         for outcome in outcomes:
             if outcome.has_started:
@@ -70,15 +68,18 @@ class SlotShares:
         """Record that a queue has received jobs."""
         self._drained.discard(name)
 
+    def forget_other_queues(self, queues: Sequence[str]) -> None:
+        """Forget all queues but those of the next claim, if there are too many."""
+        if max(len(self._usage), len(self._drained)) > len(queues) + MAX_EMPTY_QUEUES:
+            self._usage = {queue: self._usage[queue] for queue in queues if queue in self._usage}
+            self._drained.intersection_update(queues)
+
     def record_step(self, step: ClaimStep, leases: Sequence[Lease], *, free_slots: int) -> None:
         """Remember which queues had no job for a step that could fill `free_slots`."""
-        if len(self._drained) > MAX_TRACKED_QUEUES:
-            self._drained.clear()
-        supplied = {lease.queue for lease in leases}
         if len(leases) < min(free_slots, step.limit):
             self._drained.update(step.queues)
         elif leases:  # The step reached a queue only after it had emptied the earlier ones.
-            last = max(map(step.queues.index, supplied))
+            last = max(map(step.queues.index, {lease.queue for lease in leases}))
             self._drained.update(step.queues[:last])
             self._drained.discard(step.queues[last])
 
@@ -90,37 +91,33 @@ class SlotShares:
         `held` counts the worker's jobs by queue. The order of `queues` decides between equals.
         """
         waiting = [queue for queue in queues if queue not in self._drained]
-        slow = self._find_slow_queues(waiting)
+        seconds = {queue: self._usage[queue].seconds for queue in waiting if queue in self._usage}
+        # A queue counts as slow until one of its jobs has finished. If there are too many new queues to try each in a
+        # slot, and the recent jobs were short enough to prefetch, theirs probably are too.
+        unknown = 0 if limit > free_slots and len(waiting) - len(seconds) > self._slots else math.inf
+        threshold = max(min(seconds.values(), default=0.0) * LONG_JOB_FACTOR, LONG_JOB_SECONDS)
+        slow = {queue for queue in waiting if len(waiting) > 1 and seconds.get(queue, unknown) > threshold}
         yields_until = self._find_yielding_queues(slow, len(waiting))
         order = sorted(queues, key=lambda queue: (held[queue], yields_until.get(queue, 0.0)))
         if not slow:
             return ClaimStep(order, limit)
 
-        first = next(queue for queue in order if queue not in self._drained)
-        share = self._slots // len(waiting)
-        is_slot_owed = any(held[queue] < max(share, 1) for queue in slow if queue not in yields_until)
+        # Prefetching cannot delay a slow queue that has no slot and is far from its turn.
+        upcoming = [queue for queue in order if queue not in self._drained][: self._slots]
+        near = {queue for queue in slow if held[queue] or queue in upcoming}
+        first, share = upcoming[0], self._slots // len(waiting)
+        is_slot_owed = any(held[queue] < max(share, 1) for queue in near if queue not in yields_until)
         if not is_slot_owed and not (free_slots and first in slow):
             fast = [queue for queue in order if queue not in slow]
-            room = self._count_harmless_jobs(slow, waiting) - sum(held[queue] for queue in fast)
+            # A slow job's slot runs the jobs that the other queues hold before it can be reused.
+            shortest_slow = min((seconds[queue] for queue in near if queue in seconds), default=math.inf)
+            longest_other = max([MIN_JOB_SECONDS, *(seconds[queue] for queue in seconds.keys() - slow)])
+            harmless = self._slots * max(shortest_slow * MAX_DELAY_SHARE / longest_other, 1)
+            room = harmless - sum(held[queue] for queue in fast)
             return ClaimStep(fast, int(min(limit, max(free_slots, room))))
         # A prefetched job would take whichever slot is free next, so slow jobs are never prefetched, and no others
         # are while a slow queue is owed a slot. Taking half of the free slots keeps the number of steps small.
         return ClaimStep(order, min(max(share - held[first], math.ceil(free_slots / 2)), free_slots))
-
-    def _count_harmless_jobs(self, slow: set[str], waiting: Sequence[str]) -> float:
-        """Return how many jobs the other queues may hold. A slow job's slot runs these before it can be reused."""
-        seconds = {queue: self._usage[queue].seconds for queue in waiting if queue in self._usage}
-        shortest_slow = min((seconds[queue] for queue in slow if queue in seconds), default=math.inf)
-        longest_other = max([MIN_JOB_SECONDS, *(seconds[queue] for queue in seconds.keys() - slow)])
-        return self._slots * max(shortest_slow * MAX_DELAY_SHARE / longest_other, 1)
-
-    def _find_slow_queues(self, waiting: Sequence[str]) -> set[str]:
-        """Return the slow queues. A queue counts as slow until one of its jobs has finished."""
-        if len(waiting) < 2:
-            return set()
-        seconds = {queue: self._usage[queue].seconds for queue in waiting if queue in self._usage}
-        threshold = max(min(seconds.values(), default=0.0) * LONG_JOB_FACTOR, LONG_JOB_SECONDS)
-        return {queue for queue in waiting if seconds.get(queue, math.inf) > threshold}
 
     def _find_yielding_queues(self, slow: set[str], waiting_count: int) -> dict[str, float]:
         """Return the slow queues that let others go first, each with the time until which it does.
