@@ -86,7 +86,7 @@ def measure_idle_pair(bench: BenchmarkRun) -> None:
 
 
 def measure_idle_second(bench: BenchmarkRun, keys: int) -> float:
-    project, seconds = bench.create_project("pgqueue"), bench.sizes.idle_seconds / 5
+    project, seconds = bench.create_project("pgqueue"), bench.sizes.idle_seconds / 6
     project.call("scaling", "block_keys", keys)
     project.call("fill", 1, "record_start")
     analyze_tables(project.url)
