@@ -19,9 +19,9 @@ from django.tasks import task_backends
 from ..compat import register_at_fork
 from ..conf.email import get_email_task_backend
 from ..db.connections import borrow_connection
+from ..db.sql import fetch_all
 from ..jobs.lease import seconds_since_boot
 from ..jobs.running.local_job import LocalJob
-from ..models import Job, Queue
 from ..tasks.backends import is_queue_backend
 
 IDLE_SECONDS = 1.0
@@ -91,19 +91,23 @@ class ConnectionReuse:
             _close_idle_connection(timer)
 
 
+# Idle connections count toward a server's limit, for which a queue's concurrency may stand. Index: pgqueue_job_ready.
+NEXT_TASK = """
+    SELECT task FROM django_pgqueue_job
+    WHERE state = 'ready' AND run_after <= statement_timestamp() AND queue = %(queue)s
+      AND NOT EXISTS (SELECT FROM django_pgqueue_queue WHERE name = %(queue)s AND concurrency IS NOT NULL)
+    ORDER BY (-priority), id LIMIT 1
+"""
+
+
 def _may_keep_connection(job: LocalJob) -> bool:
     backend = task_backends[get_email_task_backend()]
-    if not (is_queue_backend(backend) and backend.has_workers):
-        return False
-    # Idle connections count toward a server's limit, for which a queue's concurrency may stand.
-    limited = Queue.objects.using(job.using).filter(name=job.lease.queue, concurrency__isnull=False)
-    with borrow_connection(job.using):
-        return _is_email_next(job) and not limited.exists()
+    return is_queue_backend(backend) and backend.has_workers and _is_email_next(job)
 
 
 def _is_email_next(job: LocalJob) -> bool:
-    jobs = Job.objects.using(job.using).claimable().filter(queue=job.lease.queue)
-    return jobs.values_list("task", flat=True).first() == job.lease.task
+    with borrow_connection(job.using):
+        return fetch_all(NEXT_TASK, {"queue": job.lease.queue}, job.using) == [(job.lease.task,)]
 
 
 def _close_idle_connection(timer: threading.Timer, seconds: float = QUIT_TIMEOUT_SECONDS) -> None:

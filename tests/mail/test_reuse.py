@@ -143,10 +143,13 @@ def test_subclass_gets_its_own_connection(server: MailServer, configure: Any) ->
     assert (server.connection_count, server.quit_count) == (3, 2)
 
 
-def test_job_of_a_limited_queue_leaves_no_connection(server: MailServer) -> None:
+def test_job_of_a_limited_queue_leaves_no_connection(server: MailServer, monkeypatch: Any) -> None:
+    monkeypatch.setattr(reuse, "_is_email_next", is_email_next)
     operations.set_queue_concurrency("default", 1)
-    send(ADA)
-    assert server.quit_count == 1
+    for to in (ADA, BOB):
+        mail.send_mail("Hi", "Text", None, [to])
+    assert len(run_jobs().done) == 2
+    assert server.quit_count == 2
 
 
 def test_delivery_without_a_job_leaves_no_connection(server: MailServer) -> None:
