@@ -11,13 +11,13 @@ from email.utils import parseaddr
 from hashlib import sha256
 from typing import Any, Literal
 
-from django.db import IntegrityError, connections
+from django.db import connections
 
 from ..constants import EventKind, State
 from ..current_job import suppress_errors
 from ..db.connections import borrow_connection, in_application_transaction, use_temporary_connection
 from ..exceptions import JobTimeout
-from ..jobs.running.context import save_side_effect_result
+from ..jobs.running.context import write_side_effect_result
 from ..jobs.running.local_job import LocalJob
 from ..models import Effect, Event
 
@@ -125,8 +125,7 @@ class RecipientLog:
             try:
                 self._save()
             except JobTimeout:  # Use the grace period, as once() does.
-                with suppress(IntegrityError):  # The interrupted save has committed.
-                    self._save()
+                self._save()
                 raise
 
     def _is_pending(self, key: str) -> bool:
@@ -172,16 +171,14 @@ class RecipientLog:
     def _save(self) -> None:
         if (job := self.job) is None or (snapshot := self._build_snapshot()) == self._saved:
             return
-        name = f"email-{self._snapshot_count}"
+        name, text = f"email-{self._snapshot_count}", job.encode_result(snapshot, "the recipients")
         if job.connections is None:  # A test helper runs the job, perhaps without a database.
-            job.store.insert_side_effect_result(
-                job.lease, name, job.encode_result(snapshot, "the recipients")
-            )
+            job.store.insert_side_effect_result(job.lease, name, text)
         else:
             # A middleware's transaction would roll the snapshot back when the attempt fails.
             is_atomic = in_application_transaction(connections[job.using])
             with use_temporary_connection(job.using) if is_atomic else borrow_connection(job.using):
-                save_side_effect_result(job, name, snapshot)
+                write_side_effect_result(job, name, text, is_progress=False)
         self._saved = snapshot
         self._snapshot_count += 1
 

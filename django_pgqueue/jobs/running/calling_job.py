@@ -5,12 +5,11 @@ with the job's own.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.db import IntegrityError, connections
+from django.db import connections
 
 from ...db.connections import in_application_transaction
 from ..idempotency import derive_key, get_job_key
@@ -64,6 +63,5 @@ class CallInJob:
                 return None  # A manual transaction does not report its commit.
         # If the job's row is locked for a block on another thread, that block may be waiting for this call.
         if not (job.is_finished or job.has_open_block or job.phase is Phase.COMPLETING):
-            with suppress(IntegrityError):  # Another thread, or an interrupted save, has saved a value.
-                write_side_effect_result(job, name, text)
+            write_side_effect_result(job, name, text)
         return None

@@ -71,9 +71,9 @@ def crash_before_the_record(lab: ScenarioContext) -> None:
     for keyed, mails in ((True, 1), (False, 2)):
         lab.observer.run_unrecorded("TRUNCATE lab_mails")
         (job_id,) = lab.enqueue("mail", keyed=keyed)
-        trap = proxy.set_trap(sql_markers.EFFECT, at="request")
+        trap = proxy.set_trap(sql_markers.EFFECT, at="before")
         victim = lab.worker("A", via=proxy.target, wait=False)
-        lab.until("the email is sent, and the commit that records it is intercepted", trap.caught.is_set)
+        lab.until("the email is sent, and the statement that records it is intercepted", trap.caught.is_set)
         victim.kill()
         trap.drop()
         lab.record.event("SIGKILL to worker-A")
