@@ -71,7 +71,7 @@ UNBLOCK_DEPENDENTS = compact_sql(f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
         UNION SELECT unnest(ARRAY(
-            SELECT p.job_id FROM django_pgqueue_prerequisite AS p WHERE p.depends_on_id = ANY (%(ids)s::bigint[])))
+            SELECT p.job_id FROM unnest(%(ids)s::bigint[]) AS j (id) {JOIN_DEPENDENTS.format("j")}))
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (
