@@ -4,12 +4,15 @@ Workers and other operators keep changing the jobs. An operation compares each l
 that it can skip a job that the operator would no longer have chosen.
 
 A settling job decides whether a workflow's `on_failure` step is due. An operation reaches it by its ID, but a filter
-leaves it out, unless it needs a retry. Deletion always reaches it, because it holds that step's arguments.
+leaves it out, unless it needs a retry. Moving and deleting reach it too, because it holds that step's queue and
+arguments.
 """
 
 from array import array
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from graphlib import TopologicalSorter
+from heapq import merge
 from itertools import batched, chain, groupby, islice
 from typing import Any, NamedTuple, TypeGuard
 
@@ -57,6 +60,33 @@ class JobSelection:
         numbers = iter(self._numbers)
         for job_id, generation, was_finished in zip(numbers, numbers, numbers, strict=True):
             yield SelectedJob(job_id, generation, bool(was_finished))
+
+
+# The settling job of each workflow that has no more than its `count` of steps. Uses pgqueue_job_workflow and the
+# primary key, without locks.
+SETTLING_JOBS = f"""
+    SELECT j.id FROM unnest(%(ids)s::bigint[], %(counts)s::bigint[]) AS w (id, count) CROSS JOIN LATERAL (
+        SELECT max(id) FILTER (WHERE task = '{SETTLE_TASK}') AS id FROM django_pgqueue_job
+        WHERE workflow_id BETWEEN w.id AND w.id OR id = w.id AND workflow_id IS NULL
+        HAVING count(*) = w.count + 1) AS j
+    WHERE j.id IS NOT NULL
+"""
+
+
+def add_settling_jobs(selection: JobSelection) -> JobSelection:
+    """Add the settling job of each workflow whose steps are all selected, so that it is deleted as a whole."""
+    jobs = Job.objects.using(selection.using)
+    steps = jobs.filter(Q(has_dependents=True) | Q(workflow_id__isnull=False)).exclude(task=SETTLE_TASK)
+    counts: Counter[int] = Counter()
+    for page in batched((job.id for job in selection), FETCH_SIZE, strict=False):
+        rows = steps.filter(pk__in=select_ids(page)).values_list("workflow_id", "pk")
+        counts.update(workflow_id or pk for workflow_id, pk in rows)
+    if not counts:
+        return selection
+    found = fetch_all(SETTLING_JOBS, {"ids": list(counts), "counts": list(counts.values())}, selection.using)
+    ids = {pk for (pk,) in found}.difference(job.id for job in selection)
+    settling = read_queryset(jobs.filter(pk__in=select_ids(ids)), selection.using)
+    return JobSelection(merge(selection, settling), selection.using)
 
 
 # Uses primary keys, without locks. IS TRUE rules out a state's index. If a step runs anyway, all its rows say so.

@@ -1,4 +1,4 @@
-"""A filter leaves out a workflow's settling job, and its ID reaches it."""
+"""A filter for cancelling leaves out a workflow's settling job, and its ID reaches it."""
 
 from io import StringIO
 from typing import Any
@@ -15,15 +15,14 @@ from django_pgqueue.constants import SETTLE_TASK
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.arguments import NameValueMatcher
 from django_pgqueue.testing import run_jobs
-from tests.admin.helpers import get_messages, get_page_text
+from tests.admin.helpers import get_messages
 from tests.admin.paths import JOBS
-from tests.admin.test_workflow_actions import enqueue_half_finished, select_all, step, submit, undo
+from tests.admin.test_workflow_actions import enqueue_half_finished, step, submit, undo
 from tests.support.commands import run_jobs_command
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 REFUSAL = "undoes its workflow after a failure, and only deleting it prevents that"
-TWO_STAY = "2 settle jobs, which start on_failure steps, move only if you select them individually."
 
 
 def get_settling_priorities() -> list[int]:
@@ -49,8 +48,8 @@ def test_list_of_ids_reaches_a_settling_job() -> None:
 )
 def test_any_queryset_leaves_out_a_settling_job(select: Any, count: int) -> None:
     enqueue_half_finished()
-    result = operations.move(select(Job.objects.unfinished()), priority=5)
-    assert (result.changed, result.skipped, get_settling_priorities()) == (count, {}, [0])
+    result = operations.cancel(select(Job.objects.unfinished()))
+    assert (result.changed, result.skipped) == (count, {})
 
 
 def test_command_reaches_a_settling_job_by_its_id() -> None:
@@ -63,13 +62,6 @@ def test_command_reaches_a_settling_job_by_its_id() -> None:
     assert out.getvalue() == f"0 jobs changed; 1 skipped: {REFUSAL}\n"
 
 
-@pytest.mark.parametrize("selection", [["--all"], ["--where", "tenant=4"], ["--all", "--dry-run"]])
-def test_command_says_that_a_move_leaves_settling_jobs(selection: list[str]) -> None:
-    enqueue_half_finished(2)
-    out, _ = run_jobs_command("move", *selection, "--to-priority", "5")
-    assert TWO_STAY in out and get_settling_priorities() == [0, 0]
-
-
 @pytest.mark.parametrize("selection", [["--all"], ["--where", "tenant=4"]])
 def test_limit_reads_only_the_jobs_that_it_needs(
     selection: list[str], monkeypatch: pytest.MonkeyPatch
@@ -80,7 +72,7 @@ def test_limit_reads_only_the_jobs_that_it_needs(
     monkeypatch.setattr(NameValueMatcher, "select", lambda *args: matched.append(1) or select(*args))
     with connection.execute_wrapper(lambda run, sql, *args: statements.append(sql) or run(sql, *args)):
         out, _ = run_jobs_command("move", *selection, "--limit", "3", "--to-priority", "5")
-    assert "3 jobs changed" in out and get_settling_priorities() == [0, 0]
+    assert "3 jobs changed" in out and get_settling_priorities() == [5, 0]
     assert len(matched) <= 3 and any("LIMIT 3" in sql for sql in statements)
 
 
@@ -99,14 +91,6 @@ def test_admin_says_why_a_settling_job_cannot_be_cancelled(superuser_client: Cli
     *_, settling = enqueue_half_finished()
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", "_selected_action": [settling]}, follow=True)
     assert get_messages(page) == [f"1 job was not changed: the job {REFUSAL}."]
-
-
-def test_admin_says_that_a_move_leaves_settling_jobs(superuser_client: Client) -> None:
-    enqueue_half_finished(2)
-    page = select_all(superuser_client, "move_jobs", "?state=unfinished")
-    assert TWO_STAY in get_page_text(page)
-    assert submit(superuser_client, page, priority="5") == ["4 jobs were moved."]
-    assert get_settling_priorities() == [0, 0]
 
 
 def test_page_of_an_on_failure_step_offers_no_cancellation(superuser_client: Client) -> None:
