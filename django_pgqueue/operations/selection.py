@@ -62,6 +62,9 @@ class JobSelection:
             yield SelectedJob(job_id, generation, bool(was_finished))
 
 
+type SelectedJobs = JobSelection | Sequence[SelectedJob]
+
+
 # The settling job of each workflow that has no more than its `count` of steps. Uses pgqueue_job_workflow and the
 # primary key, without locks.
 SETTLING_JOBS = f"""
@@ -133,9 +136,7 @@ ANY_NEWER_PREREQUISITE = """
 """
 
 
-def order_by_dependency(
-    jobs: JobSelection | Sequence[SelectedJob], batch_size: int, using: str
-) -> Iterable[SelectedJob]:
+def order_by_dependency(jobs: SelectedJobs, batch_size: int, using: str) -> Iterable[SelectedJob]:
     """Given jobs in ID order, return them so that no step is in an earlier batch than its prerequisite."""
     ids = [job.id for job in jobs]
     if len(ids) <= batch_size or not fetch_all(ANY_NEWER_PREREQUISITE, {"ids": ids}, using):

@@ -1,7 +1,9 @@
 """Tests for deleting jobs in the admin and reporting those that were skipped."""
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -109,7 +111,7 @@ def test_deletion_in_a_popup_closes_the_popup(superuser_client: Client, make_job
 def test_failed_batch_leaves_earlier_batches_deleted(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.jobs.DELETE_BATCH_SIZE", 1)
+    monkeypatch.setattr("django_pgqueue.operations.transitions.BATCH_SIZE", 1)
     first, second = make_job(), make_job()
     with (
         patch.object(JobAdmin, "log_deletions", side_effect=[None, RuntimeError]),
@@ -122,8 +124,10 @@ def test_failed_batch_leaves_earlier_batches_deleted(
 def test_deletion_stops_at_the_time_limit(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.jobs.DELETE_BATCH_SIZE", 1)
-    monkeypatch.setattr("django_pgqueue.admin.jobs.actions.REQUEST_TIME_LIMIT", timedelta(0))
+    monkeypatch.setattr("django_pgqueue.operations.transitions.BATCH_SIZE", 1)
+    clock = SimpleNamespace(monotonic=time.monotonic)
+    monkeypatch.setattr("django_pgqueue.operations.transitions.time", clock)
+    monkeypatch.setattr(JobAdmin, "log_deletions", lambda *args: setattr(clock, "monotonic", lambda: 1e12))
     assert run_action(superuser_client, "delete_selected", make_job(), make_job(), post="yes") == [
         "1 job deleted.",
         "1 job not deleted: not processed within the time limit; run the action again.",
@@ -170,7 +174,8 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
 def test_delete_skips_and_reports_locked_job(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.jobs.LOCK_RETRY_DELAYS", (0.0, 0.01))
+    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=10))
+    monkeypatch.setattr("django_pgqueue.admin.jobs.actions.LOCK_TIMEOUT", timedelta(milliseconds=10))
     held, free = make_job("ready"), make_job("ready")
     with psycopg.connect(**connection.get_connection_params()) as session:
         session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held.pk])

@@ -17,7 +17,6 @@ from django_pgqueue.constants import MAX_ACTOR, Verdict
 from django_pgqueue.jobs import claim, reclaim
 from django_pgqueue.jobs.claim import ClaimSize
 from django_pgqueue.models import Event, Job, Schedule
-from django_pgqueue.operations import jobs as operations_jobs
 from django_pgqueue.operations import selection, transitions
 from django_pgqueue.testing import run_jobs
 from testproject import consumer
@@ -438,7 +437,7 @@ def test_revoking_leases_of_instances_skips_job_that_was_claimed_again_since_it_
 
 
 def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations_jobs, "LOCK_RETRY_DELAYS", (0.0, 0.01))
+    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=10))
     ready, running, held = new_job(), new_job(priority=9), new_job()
     claim_one()
     assert str(operations.delete(ready, by="anna")) == "deleted"
