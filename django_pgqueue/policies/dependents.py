@@ -61,7 +61,8 @@ class DependentUnblockResult(NamedTuple):
 
 # Unblock jobs whose prerequisites are met. The candidates are `children` and the dependents of `ids`, and the
 # first `limit` are checked. A job with a delay becomes scheduled, and a job with a limit key stays blocked on
-# that limit. Raw SQL, to add only one round trip to the worker's transaction.
+# that limit. Raw SQL, to add only one round trip to the worker's transaction. The subquery hides the number of
+# `ids`, because PostgreSQL 15 would scan thousands of dependencies rather than search the index for 20 of them.
 #
 # For each candidate, returns whether it was checked, why it is still waiting, its bookmark and its new state. A job
 # that follows a skipped step is unblocked only with `searched`. Only changed rows are locked. Rows that are already
@@ -71,7 +72,8 @@ UNBLOCK_DEPENDENTS = compact_sql(f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
         UNION SELECT unnest(ARRAY(
-            SELECT p.job_id FROM unnest(%(ids)s::bigint[]) AS j (id) {JOIN_DEPENDENTS.format("j")}))
+            SELECT job_id FROM django_pgqueue_prerequisite
+            WHERE depends_on_id = ANY (ARRAY(SELECT unnest(%(ids)s::bigint[])))))
     ), looked AS MATERIALIZED (
         SELECT id FROM touched ORDER BY id LIMIT %(limit)s
     ), waits AS MATERIALIZED (
