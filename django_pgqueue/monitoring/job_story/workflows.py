@@ -13,14 +13,13 @@ from typing import NamedTuple
 
 from django.db.models import BigIntegerField, Count, Min, Q, TextChoices, TextField
 from django.db.models.expressions import RawSQL
-from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
+from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...constants import (
     FINISHED_STATES,
     PARENT_JOB_HEADER,
     SETTLE_TASK,
     UNFINISHED_STATES,
-    WAITING_STATES,
     State,
 )
 from ...db.sql import AWAITED_STATE, fetch_all, select_ids
@@ -138,17 +137,6 @@ def describe_compensation_changes(ids: Iterable[int], *, delete: bool = False, u
     pending = jobs.unfinished().filter(task=SETTLE_TASK, workflow_id__in=select_ids(failing - removed))
     counts = [(_STARTS_STEPS, pending.count() if failing else 0), (_REMOVES_STEPS, len(removed))]
     return [text % {"number": n, "count": format_number(n)} for text, n in counts if n]
-
-
-def describe_unmoved_jobs(settling: JobQuerySet) -> str:
-    """Return a warning about the settling jobs that a move by filter leaves behind, or "" if there are none."""
-    count = settling.filter(state__in=WAITING_STATES).count()
-    text = ngettext(
-        "%(count)s settle job, which starts an on_failure step, moves only if you select it individually.",
-        "%(count)s settle jobs, which start on_failure steps, move only if you select them individually.",
-        count,
-    )
-    return text % {"count": format_number(count)} if count else ""
 
 
 # One search of pgqueue_job_workflow for each workflow, newest first. Takes no locks, like the next statements.
