@@ -150,7 +150,7 @@ def test_external_side_effects_are_compared_by_idempotency_key(order: Order) -> 
         assert_idempotent(external_effects.sends_with_a_new_key, order.pk, observe=observe)
     with pytest.raises(
         AssertionError,
-        match=r"(?s)fault 'crash'.*after the end of `with .*\[\] instead of \['",
+        match=r"(?s)fault 'crash'.*after the commit in `with .*\[\] instead of \['",
     ):
         assert_idempotent(external_effects.completes_before_sending, order.pk, observe=observe)
 
