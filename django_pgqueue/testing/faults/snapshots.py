@@ -24,7 +24,7 @@ class SideEffectSnapshot:
     """The side effects of one run of a task: changed rows, emails and the test's `observe()` return value."""
 
     rows: TableChanges
-    emails: list[SentEmail]
+    emails: TableRowChanges  # Each email is a new row of _OUTBOX.
     value: Any
 
 
@@ -68,8 +68,9 @@ class SideEffectTracker:
         self._observe = observe
         self._tables = TableChangeTracker(using, job_id=job_id) if rows else None
         self._call_observe_callback()  # Let `observe` clear anything that it recorded during test setup.
-        self._outbox = OutboxTracker() if outbox else None
-        self.initial = SideEffectSnapshot(rows={}, emails=[], value=self._call_observe_callback())
+        self._earlier_emails = [*getattr(mail, "outbox", ())] if outbox else None
+        self._varying_columns: dict[str, set[str]] = {}
+        self.initial = SideEffectSnapshot(rows={}, emails=_NO_CHANGES, value=self._call_observe_callback())
 
     def capture_changes_and_roll_back(self, rollback: Callable[[], object]) -> SideEffectSnapshot:
         """Return a snapshot of the job's side effects, and call `rollback` to undo them.
@@ -78,7 +79,7 @@ class SideEffectTracker:
         rollback, because one run would then affect the next.
         """
         # Read the outbox first, because `observe` may clear it.
-        emails = [] if self._outbox is None else self._outbox.get_new_emails()
+        emails = _NO_CHANGES if self._earlier_emails is None else _find_new_emails(self._earlier_emails)
         value = self._call_observe_callback()
         if self._tables is None:
             rows: TableChanges = {}
@@ -95,35 +96,55 @@ class SideEffectTracker:
 
     def ignore_nondeterministic_columns(self, first: SideEffectSnapshot, other: SideEffectSnapshot) -> None:
         """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
-        if self._tables is not None:
-            self._tables.ignore_nondeterministic_columns(first.rows, other.rows)
-        if self._outbox is not None:
-            self._outbox.ignore_nondeterministic_fields(first.emails, other.emails)
+        pairs = {
+            table: (first.rows[table], other.rows[table]) for table in first.rows.keys() & other.rows.keys()
+        }
+        for table, changes in {**pairs, _OUTBOX: (first.emails, other.emails)}.items():
+            one, two = (_count_column_values(change.new) for change in changes)
+            varying = {name for name in one.keys() | two.keys() if one.get(name) != two.get(name)}
+            self._varying_columns.setdefault(table, set()).update(varying)
 
     def compare_side_effects(
         self, actual: SideEffectSnapshot, expected: SideEffectSnapshot
     ) -> SideEffectDifference:
         """Compare two runs of a job by their changed rows, their emails and the test's `observe()` return values."""
-        rows = "" if self._tables is None else self._tables.describe_differences(actual.rows, expected.rows)
-        emails = (
-            "" if self._outbox is None else self._outbox.describe_differences(actual.emails, expected.emails)
-        )
+        lines, has_unexpected_rows = [], False
+        for table in sorted(actual.rows.keys() | expected.rows.keys()):
+            written, wanted = (each.rows.get(table, _NO_CHANGES) for each in (actual, expected))
+            extra, missing = self._compare_new_rows(table, written, wanted)
+            has_unexpected_rows |= bool(extra)
+            # Do not report an updated row again as a removed row.
+            lines += _describe_row_differences(table, extra, missing) or [
+                *_format_rows(f"{table}, missing", written.removed - wanted.removed),
+                *_format_rows(f"{table}, not deleted", wanted.removed - written.removed),
+            ]
+        rows, emails = "\n".join(lines), ""
+        sent_count, expected_count = actual.emails.new.total(), expected.emails.new.total()
+        if lines := _describe_row_differences(
+            _OUTBOX, *self._compare_new_rows(_OUTBOX, actual.emails, expected.emails)
+        ):
+            emails = "\n".join([f"{sent_count} email(s) sent instead of {expected_count}", *lines])
         value = ""
         if actual.value != expected.value:
             value = f"`observe` returned {_shorten(repr(actual.value))} instead of {_shorten(repr(expected.value))}"
         is_smaller = bool(value) and _is_smaller_than_expected(actual.value, expected.value)
-        is_write_missing = is_smaller
-        if rows and self._tables is not None:
-            is_write_missing = not self._tables.has_unexpected_rows(actual.rows, expected.rows)
         return SideEffectDifference(
             rows=rows,
             emails=emails,
-            has_fewer_emails=len(actual.emails) < len(expected.emails),
+            has_fewer_emails=sent_count < expected_count,
             value=value,
             is_smaller=is_smaller,
-            is_write_missing=is_write_missing,
+            is_write_missing=not has_unexpected_rows if rows else is_smaller,
             is_external=bool(emails or value) and self._tables is not None and not rows,
         )
+
+    def _compare_new_rows(
+        self, table: str, actual: TableRowChanges, expected: TableRowChanges
+    ) -> tuple[Rows, Rows]:
+        """Return the unexpected rows and the missing ones, without the columns that vary between runs."""
+        ignored = self._varying_columns.get(table, set())
+        written, wanted = (_omit_columns(change.new, ignored) for change in (actual, expected))
+        return written - wanted, wanted - written
 
     def _call_observe_callback(self) -> Any:
         return None if self._observe is None else _copy_observed_value(self._observe())
@@ -147,50 +168,18 @@ def _is_smaller_than_expected(value: Any, expected: Any) -> bool:
     return False
 
 
-SentEmail = dict[str, str]
-
-
-class OutboxTracker:
-    """Find the emails that a job under test added to `mail.outbox`, and compare their subjects and recipients.
+def _find_new_emails(earlier: list[Any]) -> TableRowChanges:
+    """Return the subject and recipients of each email in `mail.outbox` that is not among the `earlier` ones.
 
     Bodies are not compared, because they often contain tokens or timestamps. The outbox exists only after Django's
     test runner or its in-memory email backend has created it.
     """
-
-    def __init__(self) -> None:
-        self._earlier_messages = [*getattr(mail, "outbox", ())]
-        self._stable_fields = ["subject", "to"]
-
-    def get_new_emails(self) -> list[SentEmail]:
-        """Return the subject and recipients of each email that the job sent."""
-        return [
-            {"subject": str(message.subject), "to": ", ".join(sorted(map(str, message.recipients())))}
-            for message in getattr(mail, "outbox", ())
-            if message not in self._earlier_messages
-        ]
-
-    def ignore_nondeterministic_fields(self, first: list[SentEmail], other: list[SentEmail]) -> None:
-        """Stop comparing a field that differs even between two normal runs, such as a subject with a new ID."""
-        self._stable_fields = [
-            name
-            for name in self._stable_fields
-            if sorted(email[name] for email in first) == sorted(email[name] for email in other)
-        ]
-
-    def describe_differences(self, actual: list[SentEmail], expected: list[SentEmail]) -> str:
-        """Describe how the emails of two runs of a job differ. Return an empty string if they match."""
-        sent, wanted = (
-            Counter(json.dumps({name: email[name] for name in self._stable_fields}) for email in emails)
-            for emails in (actual, expected)
-        )
-        if sent == wanted:
-            return ""
-        lines = [
-            f"{len(actual)} email(s) sent instead of {len(expected)}",
-            *_format_rows("mail.outbox, unexpected", sent - wanted),
-            *_format_rows("mail.outbox, missing", wanted - sent),
-        ]
-        return "\n".join(lines)
+    emails = Counter(
+        json.dumps({"subject": str(message.subject), "to": ", ".join(sorted(map(str, message.recipients())))})
+        for message in getattr(mail, "outbox", ())
+        if message not in earlier
+    )
+    return TableRowChanges(new=emails, removed=Counter())
 
 
 # The queue's bookkeeping is not an effect of the task. The job table is compared, because enqueued jobs are.
@@ -219,6 +208,8 @@ class TableRowChanges:
 
 
 TableChanges = dict[str, TableRowChanges]
+_NO_CHANGES = TableRowChanges(new=Counter(), removed=Counter())
+_OUTBOX = "mail.outbox"
 
 
 class TableChangeTracker:
@@ -228,7 +219,6 @@ class TableChangeTracker:
         self._raw_connection = connections[using].connection
         self._job_id = job_id
         self._initial_rows: dict[str, Rows] = {}
-        self._varying_columns: dict[str, set[str]] = {}
         self._write_counts = self._get_write_counts_by_table()
 
     def capture_changes_and_roll_back(self, rollback: Callable[[], object]) -> TableChanges:
@@ -252,60 +242,6 @@ class TableChangeTracker:
         }
         return {name: change for name, change in changes.items() if change.new or change.removed}
 
-    def ignore_nondeterministic_columns(self, first: TableChanges, other: TableChanges) -> None:
-        """Stop comparing columns, such as timestamps, that differ even between two normal runs of a job."""
-        for table in first.keys() & other.keys():
-            first_columns, second_columns = (
-                _count_column_values(first[table].new),
-                _count_column_values(other[table].new),
-            )
-            varying = {
-                name
-                for name in first_columns.keys() | second_columns.keys()
-                if first_columns.get(name) != second_columns.get(name)
-            }
-            self._varying_columns.setdefault(table, set()).update(varying)
-
-    def describe_differences(self, actual: TableChanges, expected: TableChanges) -> str:
-        """Describe how the rows written by two runs of a job differ. Return an empty string if they match."""
-        lines: list[str] = []
-        for table in sorted(actual.keys() | expected.keys()):
-            actual_change, expected_change = (
-                self._omit_nondeterministic_columns(table, changes.get(table))
-                for changes in (actual, expected)
-            )
-            table_lines = _describe_row_differences(
-                table, actual_change.new - expected_change.new, expected_change.new - actual_change.new
-            )
-            if not table_lines:  # Do not report an updated row again as a removed row.
-                table_lines += _format_rows(
-                    f"{table}, missing", actual_change.removed - expected_change.removed
-                )
-                table_lines += _format_rows(
-                    f"{table}, not deleted", expected_change.removed - actual_change.removed
-                )
-            lines += table_lines
-        return "\n".join(lines)
-
-    def has_unexpected_rows(self, actual: TableChanges, expected: TableChanges) -> bool:
-        """Return whether a run of a job wrote a row that the expected run did not write, or wrote differently."""
-        return any(
-            self._omit_nondeterministic_columns(table, change).new
-            - self._omit_nondeterministic_columns(table, expected.get(table)).new
-            for table, change in actual.items()
-        )
-
-    def _omit_nondeterministic_columns(self, table: str, change: TableRowChanges | None) -> TableRowChanges:
-        """Return a table's changed rows without the columns that vary between runs, such as timestamps."""
-        if change is None:
-            return TableRowChanges(new=Counter(), removed=Counter())
-        ignored = self._varying_columns.get(table, set())
-        new: Rows = Counter()
-        for text, count in change.new.items():
-            row = {name: value for name, value in json.loads(text).items() if name not in ignored}
-            new[json.dumps(row, ensure_ascii=False)] += count
-        return TableRowChanges(new=new, removed=change.removed)
-
     def _get_write_counts_by_table(self) -> Counter[str]:
         return Counter(
             dict(self._raw_connection.cursor().execute(_WRITE_COUNTS_SQL, [list(_IGNORED_TABLES)]).fetchall())
@@ -322,6 +258,13 @@ class TableChangeTracker:
             answers = [row for row in map(json.loads, rows) if row["sent_at"]]
             rows = [json.dumps({"key": row["key"], "value": row["value"]}) for row in answers]
         return Counter(rows)
+
+
+def _omit_columns(rows: Rows, names: set[str]) -> Rows:
+    return Counter(
+        json.dumps({name: value for name, value in json.loads(text).items() if name not in names})
+        for text in rows.elements()
+    )
 
 
 def _count_column_values(rows: Rows) -> dict[str, Counter[str]]:
