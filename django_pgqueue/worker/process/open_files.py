@@ -10,7 +10,7 @@ import gc
 import io
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
@@ -32,7 +32,7 @@ def freeze_objects() -> None:
     streams = find_instances(gc.get_objects(), _STREAM_TYPE)
     _frozen_plain_files.update({id(file): file for file in _find_plain_files(streams)})
     _frozen_compressed_files.update({id(file): file for file in find_compressed_files(streams)})
-    atexit.register(_FileFinisher())
+    atexit.register(AfterExitHandlers(finish_open_files))
     gc.freeze()
 
 
@@ -57,10 +57,15 @@ def finish_open_files() -> None:
     flush_open_files()
 
 
-class _FileFinisher:
-    """An `atexit` handler that acts when Python discards it, because the project's handlers may still use the files."""
+class AfterExitHandlers:
+    """An `atexit` handler that calls a function when Python discards it, which is after all handlers have run.
 
-    def __init__(self) -> None:
+    Python has no hook between the handlers and the interpreter's teardown, so this relies on when CPython releases
+    its handlers.
+    """
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
         self._pid = os.getpid()
 
     def __call__(self) -> None:
@@ -69,7 +74,7 @@ class _FileFinisher:
     def __del__(self) -> None:
         # A process that multiprocessing forks discards the handlers too, but the buffers are its parent's to write.
         if os.getpid() == self._pid:
-            finish_open_files()
+            self._function()
 
 
 def find_instances(objects: Sequence[object], *types: type) -> list[Any]:
