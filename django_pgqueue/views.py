@@ -12,7 +12,6 @@ from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, InterfaceError
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
-from django.utils.decorators import method_decorator
 from django.views import View
 
 from .db.connections import atomic_with_statement_timeout
@@ -73,12 +72,7 @@ class MetricsView(View):
             raise ImproperlyConfigured(
                 "MetricsView needs prometheus_client: pip install 'django-pgqueue-leases[metrics]'"
             )
-        return super().as_view(**initkwargs)
-
-    @method_decorator(login_not_required)
-    def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """Exempt the view from LoginRequiredMiddleware, because `get()` does its own authorization."""
-        return super().dispatch(request, *args, **kwargs)
+        return login_not_required(super().as_view(**initkwargs))  # `get()` does its own authorization.
 
     def get(self, request: HttpRequest) -> HttpResponse:
         """Return the metrics, a 401 if unauthorized, or a 503 if the only database is unavailable."""
