@@ -59,9 +59,7 @@ def format_exception_as_text(error: BaseException, stack: Sequence[FrameSummary]
         text = _render_text_or_placeholder(
             lambda: f"{format_plain_stack(error)}{name}: {message}\n", MAX_TRACEBACK_CHARS
         )
-    location = _render_text_or_placeholder(lambda: _locate_exception(error), MAX_MESSAGE_CHARS)
-    if stack and (line := find_task_line(text)):
-        location = ", line ".join(line)
+    location = _render_text_or_placeholder(lambda: _locate_exception(error, stack), MAX_MESSAGE_CHARS)
     return FormattedException(
         exception_class=name,
         message=message,
@@ -123,32 +121,23 @@ def _is_worker_file(path: str) -> bool:
     return path.startswith(("<frozen ", *prefixes))
 
 
-def _locate_exception(error: BaseException) -> str:
-    """Return the file and line that raised an exception, or an empty string if only the queue's code was involved.
-
-    If a library raised the exception, the project's line that called the library is more useful.
-    """
-    in_project = in_library = ""
-    for frame, line in traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__")):
-        path, package = frame.f_code.co_filename, str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package == __package__:
-            continue
-        if package in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path:
-            in_library = f"{path}, line {line}"
-        else:
-            in_project = f"{path}, line {line}"
-    return in_project or in_library
+def _locate_exception(error: BaseException, stack: Sequence[FrameSummary]) -> str:
+    """Return the file and line that raised an exception, or an empty string if only the worker's code was involved."""
+    entries = traceback.walk_tb(get_raw_exception_attribute(error, "__traceback__"))
+    frames = [(frame.filename, str(frame.lineno)) for frame in stack]
+    frames = frames or [(frame.f_code.co_filename, str(line)) for frame, line in entries]
+    return ", line ".join(_choose_task_line(frames) or ())
 
 
 def find_task_line(text: str) -> tuple[str, str] | None:
-    """Return the file and line of the project's last frame in a stored traceback, as the worker's log does.
+    """Return the file and line that the worker's log names for the exception in a stored traceback."""
+    return _choose_task_line(_FRAME.findall(_TRACEBACK_START.split(text)[-1]))
 
-    If the project is installed like a library, return the first frame, which is the task's.
-    """
+
+def _choose_task_line(frames: list[tuple[str, str]]) -> tuple[str, str] | None:
+    """Return the project's last frame or, if the project is installed like a library, the task's, which is first."""
     frames = [
-        (path, line)
-        for path, line in _FRAME.findall(_TRACEBACK_START.split(text)[-1])
-        if not (_is_worker_file(path) or _IMPORT_STRING_PATH.search(path))
+        each for each in frames if not (_is_worker_file(each[0]) or _IMPORT_STRING_PATH.search(each[0]))
     ]
     in_project = [frame for frame in frames if not _LIBRARY_PATH.search(frame[0])]
     return next(iter(in_project[-1:] or frames), None)
