@@ -1,13 +1,11 @@
 """Options that select jobs for `pgqueue jobs`, and parsers for job IDs, durations and times."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.management.base import CommandParser
 from django.db.models import Q, TextField
@@ -19,15 +17,12 @@ from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, Failure
 from ..db.sql import select_ids
 from ..models import Job
 from ..models.failure import match_last_failure
-from ..models.querysets import match_path_or_name
+from ..models.querysets import JobQuerySet, match_path_or_name
 from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMatcher, iter_stored_jobs
 from ..operations.base import has_passed, validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.transitions import JobOperation, build_cancel_operation
 from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
-
-if TYPE_CHECKING:
-    from ..models.querysets import JobQuerySet
 
 FILTER_OPTIONS = (
     "state",
