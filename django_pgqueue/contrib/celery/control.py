@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial, reduce
-from itertools import batched
 from operator import or_
 from typing import Any
 
@@ -134,7 +133,8 @@ def _revoke(task_id: str | Sequence[str], terminate: bool = False, **kwargs: Any
     running_ids = set()
     for using in _get_databases():
         record_revocations(celery_ids, using=using)
-        for batch in batched(celery_ids, REVOKE_BATCH_SIZE, strict=False):
+        for start in range(0, len(celery_ids), REVOKE_BATCH_SIZE):
+            batch = celery_ids[start : start + REVOKE_BATCH_SIZE]
             matches = [match_indexed_header(EXTERNAL_ID_HEADER, celery_id) for celery_id in batch]
             jobs = _get_jobs(using).filter(reduce(or_, matches))
             _cancel_unstarted_jobs(jobs.filter(Q(state__in=WAITING_STATES) | _IS_RESERVED))
