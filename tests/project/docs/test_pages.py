@@ -64,6 +64,5 @@ def test_log_events_in_reference_exist(package_source: str) -> None:
 
 
 def test_reference_lists_every_system_check(package_source: str) -> None:
-    check_id = re.compile(r"django_pgqueue\.[EW]\d{3}")
-    documented = check_id.findall((REFERENCE / "checks.md").read_text())
-    assert documented == sorted(set(check_id.findall(package_source)))
+    documented = re.findall(r"`([EW]\d{3})`", (REFERENCE / "checks.md").read_text())
+    assert sorted(documented) == sorted(set(re.findall(r"django_pgqueue\.([EW]\d{3})", package_source)))
