@@ -71,7 +71,7 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     if status.paused_for is not None:
         return "scheduled", _("paused, %(time)s left") % {"time": format_duration(status.paused_for)}, stopped
     if stopped:
-        return "scheduled", _("paused"), stopped
+        return "scheduled", _("stopped"), stopped
     if limit.stall is not None and not limit.stall.paused_for:
         return "failed", _("stalled"), describe_stalled_limit(limit.stall, limit.shown_key)
     if limit.active.value is None:
@@ -96,7 +96,7 @@ def _describe_pause(limit: LimitRow) -> str:
 
 @admin.display(description=gettext_lazy("state"))
 def limit_state(limit: LimitRow) -> str:
-    """Show whether the limit is idle, busy, reached, paused or, as the dashboard reports it, stalled."""
+    """Show whether the limit is idle, busy, reached, paused, stopped or, as the dashboard reports it, stalled."""
     variant, label, _sentence = _classify_limit(limit)
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
@@ -161,22 +161,23 @@ def first_job_in_line(limit: LimitRow) -> str:
 
 
 class LimitStateFilter(ChoiceFilter):
-    """List only the limits that are paused or stalled."""
+    """List only the limits that a job has paused, that a concurrency of 0 has stopped, or that are stalled."""
 
     title = gettext_lazy("state")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the choices "paused" and "stalled"."""
-        return [("paused", _("paused")), ("stalled", _("stalled"))]
+        """Return the choices "paused", "stopped" and "stalled"."""
+        return [("paused", _("paused")), ("stopped", _("stopped")), ("stalled", _("stalled"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the limits whose badge shows the selected state."""
+        """Return the limits in the selected state."""
         if self.value() == "stalled":
             stalls = fetch_stalled_limits(get_health_thresholds().stalled_limit_after, using=queryset.db)
             return queryset.filter(pk__in=[stall.key for stall in stalls if not stall.paused_for])
-        is_paused = Q(paused_until__gt=Now()) | Q(concurrency_override=0)
-        return queryset.filter(is_paused) if self.value() == "paused" else queryset
+        if self.value() == "stopped":
+            return queryset.filter(concurrency_override=0)
+        return queryset.filter(paused_until__gt=Now()) if self.value() == "paused" else queryset
 
 
 class HasOverrideFilter(ChoiceFilter):
@@ -271,7 +272,7 @@ class LimitOverrideForm(ChangeTrackingModelForm):
             self.add_error("concurrency_override", text)
         elif self.changes.get("concurrency_override") and _is_used_only_by_spend(self.instance):
             text = _(
-                "A limit that only spend() uses has no concurrency. Enter 0 to pause it, or leave this blank."
+                "A limit that only spend() uses has no concurrency. Enter 0 to stop it, or leave this blank."
             )
             self.add_error("concurrency_override", text)
         if self.changes.keys() & {"rate_override", "burst_override"} and not self.errors:

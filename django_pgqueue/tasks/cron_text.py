@@ -1,4 +1,4 @@
-"""Explain a cron expression to a person: when it runs, or what is wrong with it. `tasks.schedules` calls this."""
+"""Explain a cron expression to a person: when it runs, or what is wrong with it."""
 
 import re
 from datetime import UTC, datetime
@@ -46,6 +46,11 @@ def describe_cron_expression(text: str) -> str:
         r"(?<=[2-9])([123])th\b", lambda match: match[1] + _ORDINAL_SUFFIXES[match[1]], explanation
     )
     return explanation[0].lower() + explanation[1:]
+
+
+def restore_sunday(text: str) -> str:
+    """Return a stored rule with a range such as `MON-7`, which is how cronsim needs it, as `MON-SUN`."""
+    return re.sub(r"(?i)\b(MON|TUE|WED|THU|FRI|SAT)-7\b", r"\1-SUN", text)
 
 
 def _expand_irregular_step(index: int, term: str) -> str:

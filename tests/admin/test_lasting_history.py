@@ -11,7 +11,7 @@ from django.test import Client
 
 from django_pgqueue import operations
 from django_pgqueue.admin import LimitAdmin, WorkerAdmin, status_page
-from django_pgqueue.models import Event, LimitState, Schedule, Worker
+from django_pgqueue.models import Event, Job, LimitState, Schedule, Worker
 from tests.admin.helpers import Staff
 from tests.admin.paths import QUEUES, SCHEDULES
 from tests.admin.schedules import build_form_data, create_schedule
@@ -165,6 +165,15 @@ def test_enabling_and_disabling_a_schedule_is_recorded(superuser_client: Client)
     rows = [("bob", "nightly", "Enabled"), ("anna", "nightly", "Disabled")]
     for path in ("", f"{schedule.pk}/"):
         assert get_rows(superuser_client, f"{SCHEDULES}{path}history/") == rows
+
+
+def test_each_manual_run_of_a_schedule_is_recorded_once(superuser_client: Client) -> None:
+    url = f"{SCHEDULES}{create_schedule().pk}/"
+    superuser_client.post(f"{url}run/")
+    call_command("pgqueue", "schedules", "run", "nightly", "--by=anna", stdout=StringIO())
+    first, second = Job.objects.order_by("pk").values_list("pk", flat=True)
+    rows = [("anna", "nightly", f"Run now: job {second}"), ("admin", "nightly", f"Run now: job {first}")]
+    assert get_rows(superuser_client, f"{url}history/") == rows
 
 
 @pytest.mark.slow

@@ -80,11 +80,19 @@ def test_list_filters_by_paused_and_stalled(superuser_client: Client, pauser: in
     stalled = Job.objects.get(pk=stage_stalled_limit()).limit_key
     LimitState.objects.create(key="idle", concurrency=1)
     operations.set_limit("zero", concurrency=0)
-    assert list_keys(superuser_client, "paused") == [KEY, "zero"]
+    assert list_keys(superuser_client, "paused") == [KEY]
+    assert list_keys(superuser_client, "stopped") == ["zero"]
     assert list_keys(superuser_client, "stalled") == [stalled]
     LimitState.objects.filter(key=stalled).update(paused_until=Now() + HOUR)
     assert list_keys(superuser_client, "stalled") == []
     assert "stalled_limit" not in [problem.kind for problem in operations.overview().problems]
+
+
+def test_concurrency_of_zero_reads_stopped_because_resume_cannot_end_it(superuser_client: Client) -> None:
+    operations.set_limit("zero", concurrency=0)
+    text = get_page_text(superuser_client.get(f"{LIMITS}zero/change/"))
+    assert "stopped The concurrency is 0" in text
+    assert "paused" not in text and "Resume" not in text
 
 
 def test_job_says_that_it_paused_the_key_and_never_waits_for_itself(pauser: int) -> None:

@@ -140,6 +140,19 @@ def test_schedule_from_monday_to_sunday_runs_every_day(superuser_client: Client)
     assert "at 09:00 every day" in get_page_text(superuser_client.get(url))
 
 
+@pytest.mark.parametrize("weekdays", ["MON-SUN", "FRI-SUN/2,TUE", "1-7", "SUN-7"])
+def test_range_of_weekdays_comes_back_as_typed(
+    superuser_client: Client, make_staff_client, weekdays: str
+) -> None:
+    url, rule = get_schedule_url(create_schedule()), f"0 9 * * {weekdays}"
+    superuser_client.post(url, build_form_data(superuser_client, url, rule=rule))
+    stored = Schedule.objects.get().rule
+    assert build_form_data(superuser_client, url)["rule"] == rule
+    assert rule in get_page_text(make_staff_client("view_schedule").get(url))
+    superuser_client.post(url, build_form_data(superuser_client, url, name="renamed"))
+    assert Schedule.objects.values_list("name", "rule").get() == ("renamed", stored)
+
+
 @pytest.mark.slow
 def test_limit_that_only_spend_uses_says_so_and_refuses_a_concurrency(superuser_client: Client) -> None:
     booking = {"key": KEY, "rate": 1.0, "burst": 1.0, "cost": 600.0, "max_wait": 1.0}

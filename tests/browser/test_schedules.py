@@ -45,6 +45,20 @@ def test_manual_run_appears_in_recent_runs(checker: PageChecker) -> None:
     assert not checker.problems, "\n".join(checker.problems)
 
 
+@pytest.mark.parametrize("language", ["en", "de"])
+def test_recent_runs_are_not_clipped_on_a_phone(checker: PageChecker, settings: Any, language: str) -> None:
+    settings.LANGUAGE_CODE = language
+    checker.page.set_extra_http_headers({"Accept-Language": language})
+    schedule = create_schedule()
+    operations.run_schedule(schedule.name)
+    Job.objects.all().delete()
+    checker.page.set_viewport_size({"width": 390, "height": 800})
+    checker.open(get_schedule_url(schedule))
+    assert checker.page.locator(".pgqueue-scroll").evaluate("each => each.scrollWidth <= each.clientWidth")
+    checker.check_page()
+    assert not checker.problems, "\n".join(checker.problems)
+
+
 def test_rule_of_schedule_with_password_is_previewed_and_saved(checker: PageChecker) -> None:
     page = checker.page
     arguments = {"args": ["https://ada:hunter2@reports.example.com/exports/daily.csv", "hunter2"]}
