@@ -14,7 +14,6 @@ from django.core import signing
 from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.utils.functional import Promise, cached_property
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -28,13 +27,14 @@ from ..models import Job
 from ..monitoring.arguments import JobValueReader
 from ..monitoring.keys import mask_job_keys
 from ..monitoring.overview import fetch_queue_overviews
-from ..operations import queue_has_worker
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
+from ..operations.workers import queue_has_worker
 from . import display
 from .arguments import format_listed_arguments
 from .base import ReadOnlyAdmin, describe_change, get_job_redactor
+from .jobs import columns
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
@@ -147,8 +147,8 @@ def encode_jobs(jobs: Iterable[SelectedJob], field: str) -> str:
     """Encode jobs as the signed value of a hidden field."""
     jobs = sorted(jobs)
     id_deltas = [job_id - previous_id for previous_id, job_id in pairwise([0, *(job.id for job in jobs)])]
-    columns = [id_deltas, [job.generation for job in jobs], [job.was_finished for job in jobs]]
-    return signing.dumps(columns, salt=field, compress=True)
+    lists = [id_deltas, [job.generation for job in jobs], [job.was_finished for job in jobs]]
+    return signing.dumps(lists, salt=field, compress=True)
 
 
 def encode_listed_jobs(jobs: Iterable[Job]) -> str:
@@ -232,7 +232,6 @@ def render_confirmation_page(
     elif select_across:
         hidden[CONFIRMED_ROWS_FIELD] = signing.dumps(list(ids), salt=CONFIRMED_ROWS_FIELD, compress=True)
     context = {
-        **model_admin.admin_site.each_context(request),
         **summary,
         "title": title,
         "question": question,
@@ -246,10 +245,8 @@ def render_confirmation_page(
         "hidden": {name: value for name, value in hidden.items() if value},
         "action_checkbox_name": ACTION_CHECKBOX_NAME,
         "is_popup": IS_POPUP_VAR in request.GET,  # The widget of a foreign key deletes a job in a popup.
-        "opts": model_admin.opts,
-        "media": model_admin.media,
     }
-    return TemplateResponse(request, "admin/django_pgqueue/action_confirmation.html", context)
+    return model_admin.render_page(request, "action_confirmation.html", context)
 
 
 def _format_counts(counts: Counter[str], rest_label: str, names: Sequence[str] = ()) -> list[tuple[str, str]]:
@@ -272,7 +269,7 @@ def _fetch_sample_jobs(site: AdminSite, request: HttpRequest, ids: Sequence[int]
     return [
         {
             "link": display.render_link(display.admin_url("job_change", job.pk), str(job.pk)),
-            "state": display.state(job),
+            "state": columns.state(job),
             "task": job.task,
             "arguments": display.truncate(format_listed_arguments(job, reader), MAX_SAMPLE_CHARS),
         }

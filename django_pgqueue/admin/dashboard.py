@@ -1,4 +1,4 @@
-"""The dashboard, which presents `monitoring.overview` on the app's admin index page, and its menu entry."""
+"""The dashboard, which presents `monitoring.overview` on the app's admin index page."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -7,11 +7,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.contrib import admin
 from django.db import DatabaseError
-from django.db.models import Model
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import URLPattern, path, reverse
+from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
 from .. import conf
@@ -19,7 +16,6 @@ from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
 from ..db.routing import format_command, get_queue_database
 from ..formatting import attach_units, format_duration, format_number
-from ..models import Dashboard
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
 from ..monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
@@ -31,18 +27,16 @@ from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.tasks import summarize_tasks
 from ..monitoring.workers import MAX_LISTED_WORKERS, WorkerHealth, describe_claimed_jobs, split_running_count
 from . import display
-from .base import ReadOnlyAdmin
 from .charts import CHART_PERIODS, build_charts
-from .databases import add_database_to_url, get_page_database, select_page_database
+from .databases import select_page_database
 from .display import admin_url
-from .failures import build_failure_group_filters
+from .failure_groups import build_failure_group_filters
 from .jobs.job_list import build_oldest_waiting_url
+from .menu_entries import DISPLAYED_MODELS
 from .tasks import build_top_tasks_context
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
 STATEMENT_TIMEOUT = timedelta(seconds=3)
-# Each part of the dashboard requires the permission to view one of these models.
-DISPLAYED_MODELS = ("job", "failure", "rejection", "worker", "schedule")
 # The model that a user must be allowed to view to see each kind of problem. Defaults to "job".
 MODEL_BY_PROBLEM_KIND = {
     health.FAILURES: "failure",
@@ -52,27 +46,6 @@ MODEL_BY_PROBLEM_KIND = {
     health.SCHEDULE_OVERDUE: "schedule",
     health.SCHEDULE_FAILED: "schedule",
 }
-
-
-@admin.register(Dashboard)
-class DashboardAdmin(ReadOnlyAdmin):
-    """Add a link to the dashboard to the admin's menu."""
-
-    def get_urls(self) -> list[URLPattern]:
-        """Return only the change list URL, which is the target of the menu entry."""
-        view = self.admin_site.admin_view(self.changelist_view)
-        return [path("", view, name="django_pgqueue_dashboard_changelist")]
-
-    def changelist_view(
-        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
-    ) -> HttpResponse:
-        """Redirect to the app's index page, which shows the dashboard."""
-        url = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
-        return HttpResponseRedirect(add_database_to_url(url, get_page_database(request)))
-
-    def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Show the menu entry to users who can view any part of the dashboard."""
-        return any(display.has_view_permission(request, model) for model in DISPLAYED_MODELS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

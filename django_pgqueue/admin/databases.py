@@ -17,9 +17,9 @@ from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
-from ..db.errors import first_line_of_error
 from ..db.routing import get_database_from_routers, iter_queue_databases, use_database
 from .page_state import get_page_state
+lazy from ..db.errors import first_line_of_error
 
 DATABASE_PARAM = "database"
 # The parameter in which Django's admin preserves a list's filters on other pages.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.contrib import admin
 from django.contrib.admin.utils import quote, unquote
 from django.core.signals import request_finished
-from django.db.models import Case, DateTimeField, F, Model, TextChoices, When
+from django.db.models import DateTimeField, Model, TextChoices
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
@@ -27,16 +27,19 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..constants import SHOWN_AS_RETRIED, WAITING_STATES, State
-from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration, format_number
-from ..jobs.progress import get_job_progress
+from ..constants import SHOWN_AS_RETRIED, State
+from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
 from ..models import Failure, Job, Rejection, Schedule
-from ..monitoring.job_story import history
-from ..monitoring.job_story.history import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference
 from .databases import DATABASE_PARAM, get_page_database
+lazy from ..monitoring.job_story import history
+lazy from ..monitoring.job_story.history import (
+    JobHistoryMessage,
+    JobHistoryMessageValue,
+    ModelObjectReference,
+)
 
 if TYPE_CHECKING:
-    from .rows import HistoryRecordRow, JobRow
+    from .rows import HistoryRecordRow
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -57,7 +60,8 @@ def render_badge(value: str, choices: type[TextChoices], *, variant: str = "") -
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
-def _render_state_badge(shown_state: str) -> str:
+def render_state_badge(shown_state: str) -> str:
+    """Render a job's `shown_state` as a badge."""
     if shown_state == SHOWN_AS_RETRIED:
         return render_badge(_("retried"), State, variant="attention")
     return render_badge(shown_state, State)
@@ -210,117 +214,6 @@ def task_name_and_module(job: Job | Schedule) -> str:
     return format_html(html, job.task, name, break_at_dots(module))
 
 
-@admin.display(description=gettext_lazy("state"))
-def state(job: JobRow) -> str:
-    """Show the job's state. For a running job, add its progress and any cancellation request."""
-    html = _render_state_badge(job.shown_state)
-    if job.state != State.RUNNING:
-        return html
-    if reported := get_job_progress(job):
-        percent = f"{reported.fraction:.0%}"
-        html = format_html(
-            '{} <span class="pgqueue-quiet" title="{}">{}</span>', html, reported.note or percent, percent
-        )
-    if job.cancel_requested_at:
-        html = format_html('{} <span class="pgqueue-quiet">{}</span>', html, _("cancellation requested"))
-    return html
-
-
-@admin.display(description=gettext_lazy("progress"))
-def job_progress(job: JobRow) -> str:
-    """Show the progress percentage and note that the job's latest attempt reported."""
-    reported = get_job_progress(job)
-    return EMPTY_VALUE if reported is None else f"{reported.fraction:.0%} {reported.note}".strip()
-
-
-@admin.display(description=gettext_lazy("queue"))
-def queue(job: JobRow) -> str:
-    """Show the queue name, marked as paused if the job is waiting in a paused queue."""
-    if not (job.is_queue_paused and job.state in WAITING_STATES):
-        return str(job.queue)
-    return format_html('{} <span class="pgqueue-quiet">{}</span>', job.queue, _("paused"))
-
-
-@admin.display(description=gettext_lazy("age"))
-def age(job: JobRow) -> str:
-    """Show how long the job has been waiting or running, or how long ago it finished."""
-    since: datetime | None
-    if job.state in WAITING_STATES:
-        since, phrase = max(job.enqueued_at, job.run_after), _("waiting %(age)s")
-        if since and since > job.clock:
-            phrase = _("due in %(age)s")
-    elif job.state == State.RUNNING:
-        since, phrase = job.last_attempted_at, _("running %(age)s")
-    else:
-        since, phrase = job.finished_at, _("finished %(age)s ago")
-    if since is None:
-        return EMPTY_VALUE
-    return render_time_element(since, phrase % {"age": format_duration(job.clock - since)})
-
-
-# The value that duration() shows, for sorting.
-DURATION = Case(
-    When(state=State.RUNNING, then="clock"), When(state__in=(State.DONE, State.FAILED), then="finished_at")
-) - F("last_attempted_at")
-
-
-@admin.display(description=gettext_lazy("duration"), ordering=DURATION.desc(nulls_last=True))
-def duration(job: JobRow) -> str:
-    """Show the time from the claim of a running or finished job's last attempt until its end, or until now."""
-    end = job.clock if job.state == State.RUNNING else job.finished_at
-    # A job that was cancelled while it waited for a retry has no record of when its last attempt ended.
-    if end is None or job.last_attempted_at is None or job.state == State.CANCELLED:
-        return EMPTY_VALUE
-    return format_duration(end - job.last_attempted_at)
-
-
-@admin.display(description=gettext_lazy("attempts"))
-def attempts(job: JobRow) -> str:
-    """Show the number of attempts used and the maximum allowed, or an integration's own attempt number."""
-    if isinstance(job.external_attempt, int):
-        return _("attempt %(number)s") % {"number": format_number(job.external_attempt)}
-    return _("%(attempts)s of %(max_attempts)s") % {
-        "attempts": format_number(job.attempts),
-        "max_attempts": format_number(job.max_attempts),
-    }
-
-
-@admin.display(description=gettext_lazy("lease"))
-def lease_time_left(job: JobRow) -> str:
-    """Show the time left on the lease or since its expiry, according to the database clock."""
-    if job.lease_until is None:
-        return EMPTY_VALUE
-    remaining = job.lease_until - job.clock
-    if remaining.total_seconds() >= 0:
-        return _("%(time)s left") % {"time": format_duration(remaining)}
-    if job.has_live_worker:
-        return _("held by a transaction")
-    return format_html(
-        '<span class="pgqueue-late">{}</span>',
-        _("expired %(time)s ago") % {"time": format_duration(remaining)},
-    )
-
-
-@admin.display(description=gettext_lazy("worker"))
-def last_worker(job: JobRow) -> str:
-    """Show the worker that last claimed the job, as a link if the worker is still registered."""
-    return render_worker_name(
-        job.last_worker, url=admin_url("worker_change", job.last_worker) if job.has_worker else ""
-    )
-
-
-@admin.display(description=gettext_lazy("rejected completions"))
-def rejected_completions(job: JobRow) -> str:
-    """Show how often a worker's result for this job was rejected because it had lost the job.
-
-    A nonzero count links to the list of those rejections.
-    """
-    if not job.rejected_completions:
-        return "0"
-    url = admin_url("rejection_changelist", job=job.pk, action="completions")
-    return render_link(url, format_number(job.rejected_completions), css_class="pgqueue-count")
-
-
 def render_job_history_message(part: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML, with links to the objects that it mentions.
 
@@ -339,7 +232,7 @@ def render_job_history_message(part: JobHistoryMessageValue) -> str:
         return render_time_element(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), break_at_dots(part.key))
-        return format_html("{} {}", link, _render_state_badge(part.state)) if part.state else link
+        return format_html("{} {}", link, render_state_badge(part.state)) if part.state else link
     return break_at_dots(part)
 
 

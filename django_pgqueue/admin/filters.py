@@ -18,22 +18,24 @@ from django.utils.translation import gettext_lazy as _
 from ..constants import PARENT_JOB_HEADER, WAITING_STATES, State, parse_row_id
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
-from ..jobs.claim import READY_QUEUES
 from ..models import Failure, Worker
 from ..models.failure import match_last_failure
 from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name, match_workflow
-from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
-from ..monitoring.keys import unmask_limit_key
-from ..monitoring.queues import get_configured_queue_names
 from .page_state import get_page_state
+lazy from ..jobs.claim import READY_QUEUES
+lazy from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
+lazy from ..monitoring.keys import unmask_limit_key
+lazy from ..monitoring.queues import get_configured_queue_names
 
-BEFORE_PARAM = "before"
+BEFORE_PARAM, PERIOD_PARAM = "before", "over"
 HOUR, DAY, WEEK = timedelta(hours=1), timedelta(days=1), timedelta(days=7)
 # Maps each time period's query string value to its duration and label.
 PERIODS = {"1h": (HOUR, _("1 hour")), "24h": (DAY, _("24 hours")), "7d": (WEEK, _("7 days"))}
 # The periods of the page that groups failures by cause.
 ANY_TIME = "all"
 GROUPED_PERIODS: dict[str, tuple[timedelta | None, Any]] = {**PERIODS, ANY_TIME: (None, _("All"))}
+# The filters that the grouped page shares with the change list, besides the period.
+FILTER_LABELS = {"task": _("task"), "queue": _("queue"), "exception_class": _("exception"), "kind": _("kind")}
 # The number of recent rows that RecentValuesFilter reads, and the number of choices it offers.
 SAMPLED_ROWS, MAX_CHOICES = 1_000, 100
 # The time from which a job's age is measured. As in `monitoring.ages`, a start time in the past does not count.
@@ -146,7 +148,7 @@ class CreationTimeFilter(ChoiceFilter):
     """Filter records to those created in the last hour, day or week."""
 
     title = _("time")
-    parameter_name = "over"
+    parameter_name = PERIOD_PARAM
 
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
         """Return the time periods as filter choices."""

@@ -15,7 +15,7 @@ from django.db.models import Model, Q, QuerySet
 from django.db.models.functions import Now, Right
 from django.db.models.lookups import In
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -25,20 +25,20 @@ from ..constants import BURST, LIMIT_CONCURRENCY, ORDERED, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import Job, LimitState
-from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
-from ..monitoring.health import describe_stalled_limit
-from ..monitoring.keys import build_key_mask, mask_limit_keys, unmask_limit_key
-from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
-from ..monitoring.stalls import fetch_stalled_limits
-from ..operations.limits import resume_limit, save_limit_overrides
-from ..parsing import parse_rate
-from ..redaction import REDACTED
-from ..tasks.limits import get_default_rate_limit_burst, may_be_shared_limit_key
 from . import display
 from .base import ChangeTrackingModelForm, get_job_redactor
 from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, render_details
+lazy from ..monitoring.counts import CappedCount, give_up_on_slow_count, rank_limit_keys_by_blocked_jobs
+lazy from ..monitoring.health import describe_stalled_limit
+lazy from ..monitoring.keys import build_key_mask, mask_limit_keys, unmask_limit_key
+lazy from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
+lazy from ..monitoring.stalls import fetch_stalled_limits
+lazy from ..operations.limits import resume_limit, save_limit_overrides
+lazy from ..parsing import parse_rate
+lazy from ..redaction import REDACTED
+lazy from ..tasks.limits import get_default_rate_limit_burst, may_be_shared_limit_key
 
 if TYPE_CHECKING:
     from .rows import LimitRow
@@ -352,11 +352,7 @@ class LimitAdmin(StatusPageAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Resume" button."""
-        view = self.admin_site.admin_view(self.resume_view)
-        return [
-            path("<path:limit_id>/resume/", view, name="django_pgqueue_limitstate_resume"),
-            *super().get_urls(),
-        ]
+        return [self.route("<path:limit_id>/resume/", self.resume_view, "resume"), *super().get_urls()]
 
     def resume_view(self, request: HttpRequest, limit_id: str) -> HttpResponse:
         """Handle the "Resume" button, which also saves what the user has typed in the limit's form."""

@@ -16,7 +16,7 @@ from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Exists, Model, OuterRef, Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.text import capfirst
@@ -28,15 +28,15 @@ from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
 from ..models.querysets import HAS_ACTIVE_PAUSE
-from ..monitoring.job_story.history import format_timestamp
-from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
-from ..monitoring.queue_health import QueueHealth, QueueOverview
-from ..monitoring.queues import QueueStatus, format_job_count
-from ..operations.queues import resume_queue, save_queue_pause, set_queue_concurrency
 from . import display
 from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
 from .status_page import StatusPage, StatusPageAdmin, render_details
+lazy from ..monitoring.job_story.history import format_timestamp
+lazy from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
+lazy from ..monitoring.queue_health import QueueHealth, QueueOverview
+lazy from ..monitoring.queues import QueueStatus, format_job_count
+lazy from ..operations.queues import resume_queue, save_queue_pause, set_queue_concurrency
 
 if TYPE_CHECKING:
     from .rows import QueueRow
@@ -45,15 +45,6 @@ if TYPE_CHECKING:
 JOB_QUEUE_IS_PAUSED = Exists(
     Queue.objects.filter(HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
 )
-BADGE_VARIANTS = {
-    QueueHealth.IDLE: "ready",
-    QueueHealth.BUSY: "done",
-    QueueHealth.PAUSED: "scheduled",
-    QueueHealth.BEHIND: "attention",
-    QueueHealth.STUCK: "failed",
-    QueueHealth.UNSERVED: "failed",
-    QueueHealth.UNKNOWN: "cancelled",
-}
 
 
 @admin.display(description=gettext_lazy("queue"))
@@ -65,7 +56,16 @@ def queue_display_name(queue: Queue | QueueStatus) -> str:
 def _render_health_badge(queue: QueueOverview) -> str:
     if queue.name == ALL_QUEUES and not queue.status.is_paused:
         return format_html('<span class="pgqueue-badge">{}</span>', _("not paused"))
-    return display.render_badge(queue.health, QueueHealth, variant=BADGE_VARIANTS[queue.health])
+    variants = {
+        QueueHealth.IDLE: "ready",
+        QueueHealth.BUSY: "done",
+        QueueHealth.PAUSED: "scheduled",
+        QueueHealth.BEHIND: "attention",
+        QueueHealth.STUCK: "failed",
+        QueueHealth.UNSERVED: "failed",
+        QueueHealth.UNKNOWN: "cancelled",
+    }
+    return display.render_badge(queue.health, QueueHealth, variant=variants[queue.health])
 
 
 def _get_health_reason(queue: QueueOverview) -> str:
@@ -285,15 +285,11 @@ class QueueAdmin(StatusPageAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URLs for the "Pause" and "Resume" buttons."""
-        views = [
-            path(
-                f"<path:queue_id>/{name}/",
-                self.admin_site.admin_view(partial(self.pause_view, is_paused=name == "pause")),
-                name=f"django_pgqueue_queue_{name}",
-            )
-            for name in ("pause", "resume")
+        return [
+            self.route("<path:queue_id>/pause/", partial(self.pause_view, is_paused=True), "pause"),
+            self.route("<path:queue_id>/resume/", partial(self.pause_view, is_paused=False), "resume"),
+            *super().get_urls(),
         ]
-        return [*views, *super().get_urls()]
 
     def pause_view(self, request: HttpRequest, queue_id: str, *, is_paused: bool) -> HttpResponse:
         """Handle the "Pause" or "Resume" button, which also saves what the user has typed in the queue's form."""

@@ -10,18 +10,17 @@ from django.contrib.contenttypes.models import ContentType
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from ..constants import parse_row_id
 from ..db.routing import get_queue_database, iter_queue_databases
-from ..monitoring.job_story.history import format_timestamp
-from ..operations.changes import select_changes
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .databases import get_page_database
+lazy from ..monitoring.job_story.history import format_timestamp
+lazy from ..operations.changes import select_changes
 
 HISTORY_PAGE_SIZE, MAX_HISTORY_PAGES = 100, 1_000
 
@@ -129,11 +128,7 @@ class StatusPageAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL of the whole list's history."""
-        name = f"django_pgqueue_{self.opts.model_name}_changes"
-        return [
-            path("history/", self.admin_site.admin_view(self.history_view), name=name),
-            *super().get_urls(),
-        ]
+        return [self.route("history/", self.history_view, "changes"), *super().get_urls()]
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
@@ -170,15 +165,12 @@ class StatusPageAdmin(ReadOnlyAdmin):
         listed = sorted(changes, reverse=True)[end - HISTORY_PAGE_SIZE : end]
         names = self.get_history_names({pk: name for _at, _actor, pk, name, _text in reversed(listed)})
         context = {
-            **self.admin_site.each_context(request),
             "title": _("Change history: %s") % capfirst(self.opts.verbose_name_plural),
-            "opts": self.opts,
-            "media": self.media,
             "rows": [(format_timestamp(at), actor, names[pk], text) for at, actor, pk, _name, text in listed],
             "next_page": len(changes) > end and page + 1,
             **(extra_context or {}),
         }
-        return TemplateResponse(request, "admin/django_pgqueue/history.html", context)
+        return self.render_page(request, "history.html", context)
 
     def match_history(self, object_ids: list[str]) -> Q:
         """Return the condition that selects these rows' entries in the history."""

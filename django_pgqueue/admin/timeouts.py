@@ -16,10 +16,10 @@ from django.template.response import SimpleTemplateResponse, TemplateResponse
 from django.utils.translation import gettext as _
 from psycopg.pq import TransactionStatus
 
-from ..db.connections import atomic_with_statement_timeout
-from ..db.errors import suppress_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import OWN_STATEMENT
+lazy from ..db.connections import atomic_with_statement_timeout
+lazy from ..db.errors import suppress_timeout
 
 STATEMENT_TIMEOUT = timedelta(seconds=10)
 

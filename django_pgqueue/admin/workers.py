@@ -11,7 +11,7 @@ from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
@@ -20,15 +20,14 @@ from ..constants import SHUTDOWN_TIMEOUT
 from ..db.routing import get_queue_database
 from ..formatting import format_duration, format_number
 from ..models import Worker
-from ..monitoring.workers import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
-from ..operations.workers import describe_drain, describe_worker_shutdown_request, request_drain
-from . import confirmation, display
+from . import display
 from .status_page import StatusPage, StatusPageAdmin, render_details
+lazy from ..monitoring.workers import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues
+lazy from ..operations.workers import describe_drain, describe_worker_shutdown_request, request_drain
+lazy from . import confirmation
 
 if TYPE_CHECKING:
     from .rows import WorkerRow
-
-BADGE_VARIANTS = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}
 
 
 @admin.display(description=gettext_lazy("status"))
@@ -36,7 +35,8 @@ def worker_status_badge(worker: WorkerRow) -> str:
     """Show whether the worker is alive, draining (shutting down gracefully) or presumed dead."""
     status = build_worker_status(worker)
     is_leaving = status.health == WorkerHealth.ALIVE and status.is_drain_pending
-    variant = BADGE_VARIANTS[WorkerHealth.DRAINING if is_leaving else status.health]
+    variants = {WorkerHealth.ALIVE: "done", WorkerHealth.DRAINING: "scheduled", WorkerHealth.DEAD: "failed"}
+    variant = variants[WorkerHealth.DRAINING if is_leaving else status.health]
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, status.state_label)
 
 
@@ -232,11 +232,7 @@ class WorkerAdmin(StatusPageAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Drain" button."""
-        view = self.admin_site.admin_view(self.drain_view)
-        return [
-            path("<path:worker_id>/drain/", view, name="django_pgqueue_worker_drain"),
-            *super().get_urls(),
-        ]
+        return [self.route("<path:worker_id>/drain/", self.drain_view, "drain"), *super().get_urls()]
 
     def drain_view(self, request: HttpRequest, worker_id: str) -> HttpResponse:
         """Handle the request from the "Drain" button on a worker's page."""

@@ -7,7 +7,7 @@ from django.core.management import call_command
 from django.test import Client
 
 from django_pgqueue import JobContext, operations, task
-from django_pgqueue.admin import failures
+from django_pgqueue.admin import failure_groups
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.failures import MAX_FAILURE_GROUPS
 from django_pgqueue.testing import run_jobs
@@ -52,7 +52,7 @@ def test_cancellations_are_in_no_summary_of_failures(
 def test_cancellations_count_towards_the_limit_of_the_scan(
     superuser_client: Client, make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 2)
+    monkeypatch.setattr(failure_groups, "MAX_GROUPED_FAILURES", 2)
     create_failure(make_job("failed"), "RealError")
     for _ in range(2):
         create_failure(make_job("cancelled"), kind="cancelled")

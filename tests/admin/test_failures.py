@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.admin import failures, filters
+from django_pgqueue.admin import failure_groups, filters
 from django_pgqueue.models import Event, Failure, Job
 from tests.admin.factories import CONNECTION_ERROR, create_failure
 from tests.admin.helpers import get_page_text
@@ -65,14 +65,14 @@ def test_failures_are_grouped_by_task_and_exception(superuser_client: Client, ou
 def test_groups_are_shown_if_their_failures_are_pruned_during_the_request(
     superuser_client: Client, outage: list[Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fetch_groups = failures.fetch_failure_groups
+    fetch_groups = failure_groups.fetch_failure_groups
 
     def fetch_and_prune(*args: Any, **kwargs: Any) -> Any:
         groups = fetch_groups(*args, **kwargs)
         Failure.objects.all().delete()
         return groups
 
-    monkeypatch.setattr(failures, "fetch_failure_groups", fetch_and_prune)
+    monkeypatch.setattr(failure_groups, "fetch_failure_groups", fetch_and_prune)
     assert [row.group.count for row in superuser_client.get(GROUPS).context["rows"]] == [7, 1, 1]
 
 
@@ -146,7 +146,7 @@ def test_filtered_failure_summary_links_to_unfiltered_summary(
 def test_truncated_failure_groups_link_to_older_failures(
     superuser_client: Client, make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 4)
+    monkeypatch.setattr(failure_groups, "MAX_GROUPED_FAILURES", 4)
     jobs = [make_job("failed") for _ in range(6)]
     for job in jobs:
         create_failure(job)

@@ -8,7 +8,7 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue.admin import dashboard, failures
+from django_pgqueue.admin import dashboard, failure_groups
 from django_pgqueue.models import Failure, Job, Rejection, Worker
 from tests.admin.factories import create_failure
 from tests.admin.helpers import Staff, get_page_text
@@ -24,7 +24,7 @@ def get_listed(client: Client, url: str) -> list[Any]:
     return list(client.get(url).context["cl"].result_list)
 
 
-def get_rows(client: Client, url: str) -> list[failures.FailureGroupRow]:
+def get_rows(client: Client, url: str) -> list[failure_groups.FailureGroupRow]:
     return list(client.get(url).context["rows"])
 
 
@@ -184,7 +184,7 @@ def test_filters_apply_before_the_limit_of_failures_within_a_bounded_scan(
     newer: int,
     counts: list[int],
 ) -> None:
-    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 2)
+    monkeypatch.setattr(failure_groups, "MAX_GROUPED_FAILURES", 2)
     for exception in ["Wanted"] * wanted + ["Other"] * newer:
         create_failure(make_job("failed"), exception)
     url, found = f"{GROUPS}?exception_class=Wanted", []

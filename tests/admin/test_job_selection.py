@@ -16,7 +16,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import task
-from django_pgqueue.admin import JobAdmin, failures
+from django_pgqueue.admin import JobAdmin, failure_groups
 from django_pgqueue.admin.jobs import job_list
 from django_pgqueue.models import Failure, Job, Schedule
 from django_pgqueue.redaction import REDACTED
@@ -226,7 +226,7 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
     text = get_page_text(superuser_client.post(url))
     assert "Period: 1 hour" in text and f"{job.task} 3" in text and "customer_id=4" in text
     assert "whole period" not in text
-    monkeypatch.setattr(failures, "MAX_GROUPED_FAILURES", 2)
+    monkeypatch.setattr(failure_groups, "MAX_GROUPED_FAILURES", 2)
     assert "whole period" in get_page_text(superuser_client.post(url))
 
 

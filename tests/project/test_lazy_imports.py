@@ -49,3 +49,34 @@ with freezegun.freeze_time():
 """
     set_up = SET_UP_WITHOUT_ADMIN.replace("    TEMPLATES=", "    TASKS={},\n    TEMPLATES=")
     assert run_python(set_up + code) == "frozen"
+
+
+SET_UP_WITH_ADMIN = SET_UP_WITHOUT_ADMIN.replace(
+    '["django_pgqueue"]',
+    '["django.contrib.admin", "django.contrib.auth", "django.contrib.contenttypes", "django_pgqueue"]',
+)
+
+
+def test_start_up_and_admin_urls_do_not_import_the_code_of_the_pages() -> None:
+    code = """
+import sys
+from django.contrib import admin
+admin.site.urls
+packages = ("jobs", "policies", "monitoring", "operations", "maintenance", "worker")
+print([name for name in packages if f"django_pgqueue.{name}" in sys.modules])
+"""
+    assert run_python(SET_UP_WITH_ADMIN + code) == "[]"
+
+
+def test_admin_that_is_first_used_while_operations_are_patched_keeps_no_mock() -> None:
+    code = """
+import sys, freezegun
+from unittest import mock
+from django_pgqueue import operations
+with mock.patch.multiple(operations, **dict.fromkeys(operations.__all__, mock.DEFAULT)):
+    import django_pgqueue.admin.dashboard
+    with freezegun.freeze_time():  # This resolves every lazy name.
+        modules = [module for name, module in sys.modules.items() if name.startswith("django_pgqueue.admin")]
+print([name for module in modules for name in dir(module) if isinstance(getattr(module, name), mock.Mock)])
+"""
+    assert run_python(SET_UP_WITH_ADMIN + code) == "[]"

@@ -11,7 +11,6 @@ from django import forms
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -80,17 +79,12 @@ def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
         raise PermissionDenied
     if not request.GET.get("task"):
         raise Http404
-    context = {
-        **job_admin.admin_site.each_context(request),
-        "title": _("Enqueue a task"),
-        "opts": job_admin.opts,
-        "media": job_admin.media,
-    }
+    context: dict[str, Any] = {"title": _("Enqueue a task")}
     try:
         task = find_task_to_enqueue(request.GET["task"])
     except CannotEnqueue as error:
         context["refusal"] = str(error)
-        return TemplateResponse(request, "admin/django_pgqueue/job/enqueue.html", context)
+        return job_admin.render_page(request, "job/enqueue.html", context)
     form = EnqueueForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
         args, kwargs = form.cleaned_data["args"], form.cleaned_data["kwargs"]
@@ -108,7 +102,7 @@ def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
         "queue": task.queue_name,
         "priority": str(task.priority),
     }
-    return TemplateResponse(request, "admin/django_pgqueue/job/enqueue.html", context)
+    return job_admin.render_page(request, "job/enqueue.html", context)
 
 
 def _format_signature(task: Task, redact: Callable[[Any], Any]) -> str:

@@ -12,12 +12,10 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from django.contrib import admin
 from django.db.models import F, TextField
 from django.db.models.functions import Cast, Length
-from django.utils.html import format_html
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, pgettext
+from django.utils.translation import pgettext
 
 from ...constants import (
     EXTERNAL_ID_HEADER,
@@ -44,12 +42,10 @@ from ...monitoring.job_story.history import (
 )
 from ...monitoring.job_story.related_jobs import PrerequisiteOrDependentList, get_dependents
 from ...monitoring.job_story.workflows import StageProgress, get_workflow_progress
-from ...monitoring.keys import mask_job_keys
-from ...redaction import redact_secrets
 from .. import display
 from ..arguments import JsonTextIfShort, format_value
-from ..display import EMPTY_VALUE, admin_url, render_link, truncate
-from . import actions
+from ..display import admin_url, render_link, truncate
+from . import actions, columns
 from .workflows import build_workflow_context, describe_settling_job
 
 if TYPE_CHECKING:
@@ -97,7 +93,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
     is_in_workflow = row.has_needs or job.has_dependents
     workflow = get_workflow_progress(job.pk, using=using) if is_in_workflow else None
     return {
-        "state_badge": display.state(job),
+        "state_badge": columns.state(job),
         "state_summary": history.state_summary,
         "attempt_summary": history.attempt_summary,
         "retry_refusal": history.retry_refusal,
@@ -263,54 +259,6 @@ def _format_redacted_json(
         return formatter(JobValueReader(redact).read(text, task=task if column == "payload" else None))
     except RecursionError:
         return _("This value is too deeply nested to display.")
-
-
-@admin.display(description=gettext_lazy("limit"))
-def limit_key_link(job: Job) -> str:
-    """Show the key of the job's concurrency or rate limit, as a link to the jobs with the same key."""
-    if job.limit_key is None:
-        return EMPTY_VALUE
-    key = _mask_key(job, job.limit_key)
-    return render_link(admin_url("job_changelist", limit_key=key), display.render_name(key))
-
-
-def _mask_key(job: Job, key: str) -> str:
-    redact = getattr(job, "redact", redact_secrets)
-    return mask_job_keys([(job.pk, key)], using=get_queue_database(), redact=redact)[0]
-
-
-@admin.display(description=gettext_lazy("unique key"))
-def unique_key(job: Job) -> str:
-    """Show the job's unique key, which prevents duplicate jobs from being enqueued.
-
-    If this job is finished and an unfinished job now uses the same key, link to that job, because it prevents
-    this one from being retried.
-    """
-    if job.unique_key is None:
-        return EMPTY_VALUE
-    until = _("held until the job starts") if job.unique_until_start else _("held until the job finishes")
-    html = format_html(
-        '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}',
-        _mask_key(job, job.unique_key),
-        until,
-    )
-    holder = _find_other_job_with_unique_key(job)
-    if holder is not None:
-        link = render_link(admin_url("job_change", holder), str(holder))
-        html = format_html("{}; {}", html, format_html(_("currently held by job {}"), link))
-    return format_html("{}</span>", html)
-
-
-def _find_other_job_with_unique_key(job: Job) -> int | None:
-    """Return the ID of an unfinished job with the same task and unique key as this finished job.
-
-    Return None if there is no such job, or if `job` is not finished.
-    """
-    if job.unique_key is None or job.state not in FINISHED_STATES:
-        return None
-    others = Job.objects.using(get_queue_database()).with_unique_key(job.task, job.unique_key)
-    holder_id: int | None = others.values_list("pk", flat=True).first()
-    return holder_id
 
 
 # Find the unfinished jobs of any task that hold a unique key. The index pgqueue_job_unique_key starts with

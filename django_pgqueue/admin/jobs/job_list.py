@@ -2,33 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from django.contrib import admin
 from django.contrib.admin.views.main import ORDER_VAR
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.functions import JSONObject, Left
 from django.http import HttpRequest
-from django.utils.html import format_html, format_html_join
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import ngettext
 
 from ...constants import (
-    CANCELLATION_KINDS,
     EXTERNAL_ID_HEADER,
-    SETTLE_TASK,
     UNFINISHED_STATES,
     WAITING_STATES,
-    FailureKind,
     State,
     parse_row_id,
 )
-from ...formatting import format_number, get_first_line
+from ...formatting import format_number
 from ...models import Answer, Failure, Job
 from ...models.event import select_postponement
 from ...models.querysets import match_workflow
@@ -40,7 +34,6 @@ from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList
 from ..confirmation import encode_listed_jobs, get_confirmed_job_ids
 from ..filters import (
-    AGE_SINCE,
     ANY_TIME,
     BEFORE_PARAM,
     PERIODS,
@@ -51,19 +44,17 @@ from ..filters import (
     TaskFilter,
 )
 from ..page_state import get_page_state
+from .columns import MAX_LINE_CHARS, age
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
-from .workflows import describe_settling_job
 
 if TYPE_CHECKING:
-    from ..rows import JobRow
     from .model_admin import JobAdmin
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000
 # How long one page may spend on removing large sensitive arguments, so that it can list the other arguments.
 LARGE_PAYLOAD_TIME_LIMIT = timedelta(seconds=2)
-MAX_LINE_CHARS = 200
 # The most jobs that a search or "Select all" covers. The IDs become query parameters, of which PostgreSQL
 # accepts 65,535.
 MAX_SEARCH_MATCHES = 50_000
@@ -393,54 +384,3 @@ def build_postponement_error_expression() -> Case:
     """Return an expression for the error of a job that is waiting for a worker with a matching task, or NULL."""
     error = select_postponement(Left("note", MAX_LINE_CHARS))
     return Case(When(state__in=WAITING_STATES, then=error))
-
-
-@admin.display(description=gettext_lazy("age"), ordering=AGE_SINCE.asc(nulls_last=True))
-def age(job: JobRow) -> str:
-    """Show the job's age in a column that sorts the oldest jobs first."""
-    return display.age(job)
-
-
-@admin.display(description=gettext_lazy("task"))
-def task_summary(job: JobRow) -> str:
-    """Show a summary of the job in one table cell: its task, arguments and last error.
-
-    For a running job, also show the worker and the time left on the lease. For a blocked job, show what it awaits.
-    """
-    return format_html_join("", '<div class="pgqueue-job-{}">{}</div>', _iter_job_summary_lines(job))
-
-
-def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
-    yield "task", display.task_name_and_module(job)
-    if job.task == SETTLE_TASK:
-        yield "blocked", describe_settling_job(job)
-    elif job.arguments_text:
-        yield "arguments", _render_shortened_line(job.arguments_text)
-    if note := getattr(job, "postponement_error", None):
-        yield "error", _render_shortened_line(note)
-    elif error := getattr(job, "last_error", None):
-        variant = "cancellation" if error["kind"] in CANCELLATION_KINDS else "error"
-        yield variant, _render_shortened_line(_format_error(**error))
-    if job.state == State.RUNNING:
-        lease = format_html(_("lease: {}"), display.lease_time_left(job))
-        yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", display.last_worker(job), lease)
-    elif job.state == State.BLOCKED and job.awaits_prerequisites:
-        yield "blocked", _("Waiting for earlier steps")
-    elif job.state == State.BLOCKED:
-        yield (
-            "blocked",
-            format_html(
-                _("Waiting for the limit {}"), _render_shortened_line(getattr(job, "shown_limit_key", ""))
-            ),
-        )
-
-
-def _render_shortened_line(text: str) -> str:
-    return format_html('<span dir="ltr" title="{0}">{0}</span>', display.truncate(text, MAX_LINE_CHARS))
-
-
-def _format_error(kind: str, exception_class: str, message: str) -> str:
-    label = str(dict(FailureKind.choices).get(kind, kind))
-    if kind == FailureKind.LEASE_EXPIRED:  # The message mostly repeats the label.
-        return label
-    return ": ".join(filter(None, (exception_class.rpartition(".")[2] or label, get_first_line(message))))

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -58,7 +57,6 @@ def workflow_list_view(job_admin: JobAdmin, request: HttpRequest) -> HttpRespons
     jobs = job_admin.get_queryset(request).in_bulk([each.first_job_id for each in summaries])
     totals = count_jobs_by_state(Job.objects.using(using), states)
     context = {
-        **job_admin.admin_site.each_context(request),
         "title": _("Workflows"),
         "tabs": [
             (label, admin_url("job_workflows", state=name), name == tab)
@@ -70,10 +68,8 @@ def workflow_list_view(job_admin: JobAdmin, request: HttpRequest) -> HttpRespons
         "older_url": ids[WORKFLOWS_PER_PAGE:] and admin_url("job_workflows", state=tab, before=ids[-2]),
         "is_incomplete": any(totals.get(state, MAX_ID) > MAX_COUNT for state in states),
         "max_count": MAX_COUNT,
-        "opts": job_admin.opts,
-        "media": job_admin.media,
     }
-    return TemplateResponse(request, "admin/django_pgqueue/job/workflows.html", context)
+    return job_admin.render_page(request, "job/workflows.html", context)
 
 
 def _build_row(workflow: WorkflowSummary, job: JobRow) -> dict[str, Any]:
