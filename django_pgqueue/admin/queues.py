@@ -14,7 +14,7 @@ from django.contrib.admin.utils import unquote
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
-from django.db.models import Exists, Model, OuterRef, Q, QuerySet
+from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern
 from django.utils import timezone
@@ -27,7 +27,6 @@ from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
-from ..models.querysets import HAS_ACTIVE_PAUSE
 from . import display
 from .base import ChangeTrackingModelForm
 from .changelist import BoundedChangeList
@@ -40,11 +39,6 @@ lazy from ..operations.queues import resume_queue, save_queue_pause, set_queue_c
 
 if TYPE_CHECKING:
     from .rows import QueueRow
-
-# An annotation for Job querysets.
-JOB_QUEUE_IS_PAUSED = Exists(
-    Queue.objects.filter(HAS_ACTIVE_PAUSE, Q(name=OuterRef("queue")) | Q(name=ALL_QUEUES))
-)
 
 
 @admin.display(description=gettext_lazy("queue"))

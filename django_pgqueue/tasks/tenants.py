@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 from django.db import connections
 
-from ..db.session_state import has_tenants
 from .arguments import shorten_key
+lazy from ..db.session_state import has_tenants
 
 _SCHEMA_PREFIX = re.compile(r"\A\[[^\]]*\] ")
 
