@@ -268,7 +268,7 @@ def _fetch_sample_jobs(site: AdminSite, request: HttpRequest, ids: Sequence[int]
     reader = JobValueReader(job_admin.redact)
     return [
         {
-            "link": display.render_link(display.admin_url("job_change", job.pk), str(job.pk)),
+            "link": display.render_job_link(job.pk),
             "state": columns.state(job),
             "task": job.task,
             "arguments": display.truncate(format_listed_arguments(job, reader), MAX_SAMPLE_CHARS),

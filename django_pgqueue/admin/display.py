@@ -96,6 +96,13 @@ def render_link(url: str, text: object, *, css_class: str = "") -> str:
     return format_html('<a href="{}">{}</a>', url, text)
 
 
+def render_job_link(job_id: int | None, *, exists: bool = True) -> str:
+    """Render a job's ID as a link, or mark it as deleted if the job no longer exists."""
+    if not exists:
+        return _("%(job)s (deleted)") % {"job": job_id}
+    return render_link(admin_url("job_change", job_id), str(job_id))
+
+
 def truncate(text: str, limit: int) -> str:
     """Truncate `text` to `limit` characters, adding an ellipsis if it was longer."""
     return text if len(text) <= limit else f"{text[:limit]}…"
@@ -195,9 +202,7 @@ def worker(row: Failure | Rejection) -> str:
 @admin.display(description=gettext_lazy("job"))
 def job_link(row: HistoryRecordRow) -> str:
     """Show the job ID as a link, or mark it as deleted if the job no longer exists."""
-    if not row.has_job:
-        return format_html("{} ({})", str(row.job_id), _("deleted"))
-    return render_link(admin_url("job_change", row.job_id), str(row.job_id))
+    return render_job_link(row.job_id, exists=row.has_job)
 
 
 @admin.display(description=gettext_lazy("time"))

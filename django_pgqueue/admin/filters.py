@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -49,19 +49,23 @@ AGE_SINCE = Case(
 class ChoiceFilter(admin.SimpleListFilter):
     """Base class for admin list filters that compare a field with the selected value.
 
-    Selecting a value returns to the start of the list. Set `column` if the field name differs from
-    `parameter_name`.
+    Selecting a value returns to the start of the list. `BoundedChangeList` has already refused a NUL character.
+
+    Attributes:
+        column: The field's name, if it differs from `parameter_name`.
+        options: The values and labels to offer. Without any, the filter appears only while it has a value.
     """
 
     column = ""
+    options: Sequence[tuple[str, Any]] = ()
+
+    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> Sequence[tuple[str, Any]]:
+        """Return the options, or else the selected value as the only choice."""
+        return self.options or ([(value, value)] if (value := self.value()) else [])
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Filter by the selected value. A NUL character raises `IncorrectLookupParameters`."""
+        """Filter by the selected value."""
         value = self.value()
-        if value and "\x00" in value:
-            raise IncorrectLookupParameters(
-                f"The value of the filter {self.parameter_name!r} contains a NUL character"
-            )
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
@@ -149,10 +153,7 @@ class CreationTimeFilter(ChoiceFilter):
 
     title = _("time")
     parameter_name = PERIOD_PARAM
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the time periods as filter choices."""
-        return [(name, text) for name, (_span, text) in PERIODS.items()]
+    options = [(name, text) for name, (_span, text) in PERIODS.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the records created within the selected period, according to the database clock."""
@@ -241,15 +242,12 @@ class StateFilter(ChoiceFilter):
     due = "due"
     expired = "expired"
     unfinished = "unfinished"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the job states and the extra choices."""
-        return [
-            *State.choices,
-            (self.unfinished, _("unfinished")),
-            (self.due, _("due")),
-            (self.expired, _("running, lease expired")),
-        ]
+    options = [
+        *State.choices,
+        (unfinished, _("unfinished")),
+        (due, _("due")),
+        (expired, _("running, lease expired")),
+    ]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs in the chosen state."""
@@ -292,11 +290,6 @@ class LimitKeyFilter(ChoiceFilter):
 
     title = _("limit")
     parameter_name = "limit_key"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
-        """Return the selected limit key as the only choice."""
-        value = self.value()
-        return [(value, value)] if value else []
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Filter by the key, which may be masked."""
@@ -378,10 +371,7 @@ class ClaimedMoreThanOnceFilter(ChoiceFilter):
 
     title = _("claimed")
     parameter_name = "ran"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the single choice, "more than once"."""
-        return [("more-than-once", _("more than once"))]
+    options = [("more-than-once", _("more than once"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs that were claimed more than once, if the filter is active."""

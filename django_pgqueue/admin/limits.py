@@ -87,9 +87,8 @@ def _describe_pause(limit: LimitRow) -> str:
     job_id, paused_for = limit.status.paused_by_job_id, limit.status.paused_for
     if paused_for is None:
         return ""
-    job = display.render_link(display.admin_url("job_change", job_id), str(job_id))
-    if not Job.objects.using(get_queue_database()).filter(pk=job_id or 0).exists():
-        job = _("%(job)s (deleted)") % {"job": job_id}
+    exists = Job.objects.using(get_queue_database()).filter(pk=job_id or 0).exists()
+    job = display.render_job_link(job_id, exists=exists)
     text = _("Job {job} has paused the limit, which resumes in {time}.")
     return format_html(text, job=job, time=format_duration(paused_for))
 
@@ -155,9 +154,8 @@ def time_until_next_allowed_start(limit: LimitRow) -> str:
 @admin.display(description=gettext_lazy("first in line"))
 def first_job_in_line(limit: LimitRow) -> str:
     """Link to the job for which the other jobs of an ordered limit wait."""
-    if (job_id := limit.status.head_id) is None:
-        return display.EMPTY_VALUE
-    return display.render_link(display.admin_url("job_change", job_id), str(job_id))
+    job_id = limit.status.head_id
+    return display.EMPTY_VALUE if job_id is None else display.render_job_link(job_id)
 
 
 class LimitStateFilter(ChoiceFilter):
@@ -165,10 +163,11 @@ class LimitStateFilter(ChoiceFilter):
 
     title = gettext_lazy("state")
     parameter_name = "state"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the choices "paused", "stopped" and "stalled"."""
-        return [("paused", _("paused")), ("stopped", _("stopped")), ("stalled", _("stalled"))]
+    options = [
+        ("paused", gettext_lazy("paused")),
+        ("stopped", gettext_lazy("stopped")),
+        ("stalled", gettext_lazy("stalled")),
+    ]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the limits in the selected state."""
@@ -185,10 +184,7 @@ class HasOverrideFilter(ChoiceFilter):
 
     title = gettext_lazy("overrides")
     parameter_name = "numbers"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the single choice, "overridden"."""
-        return [("set", _("overridden"))]
+    options = [("set", gettext_lazy("overridden"))]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the limits with at least one override, if the filter is active."""
@@ -318,6 +314,7 @@ class LimitAdmin(StatusPageAdmin):
 
     ordering = ("pk",)
     form = LimitOverrideForm
+    editable = True
     list_display = [
         limit_key,
         limit_state,
@@ -370,10 +367,6 @@ class LimitAdmin(StatusPageAdmin):
         else:
             self.message_user(request, f"{_('Not paused')}.", messages.WARNING)
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
-
-    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Whether the user may change limits."""
-        return bool(request.user.has_perm("django_pgqueue.change_limitstate"))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """Return the change list class that sorts by blocked jobs."""

@@ -221,6 +221,7 @@ class QueueAdmin(StatusPageAdmin):
 
     ordering = ("pk",)
     form = QueueForm
+    editable = True
     list_display = [
         queue_display_name,
         queue_state,
@@ -232,10 +233,6 @@ class QueueAdmin(StatusPageAdmin):
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueChangeList]:
         """Return the change list class that includes queues without a database row."""
         return QueueChangeList
-
-    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Whether the user may change queues."""
-        return bool(request.user.has_perm("django_pgqueue.change_queue"))
 
     def get_readonly_fields(self, request: HttpRequest, obj: Model | None = None) -> Any:
         """Return the read-only fields, which are all except the pause and concurrency settings.

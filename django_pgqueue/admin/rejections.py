@@ -65,10 +65,7 @@ class RejectedWriteTypeFilter(ChoiceFilter):
     title = gettext_lazy("action")
     parameter_name = "action"
     completions = "completions"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return a filter choice for each type of job update, and one that combines completions and failures."""
-        return [(self.completions, gettext_lazy("complete or fail")), *JobWriteKind.choices]
+    options = [(completions, gettext_lazy("complete or fail")), *JobWriteKind.choices]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the rejected job updates of the type selected in the filter."""
@@ -82,10 +79,7 @@ class RejectionReasonFilter(ChoiceFilter):
 
     title = gettext_lazy("reason")
     parameter_name = "verdict"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, Any]]:
-        """Return the reasons for rejecting a write as filter choices."""
-        return [(verdict.value, verdict.label) for verdict in Verdict if verdict.is_rejection]
+    options = [(verdict.value, verdict.label) for verdict in Verdict if verdict.is_rejection]
 
 
 class RejectionQueueFilter(ChoiceFilter):
@@ -93,10 +87,6 @@ class RejectionQueueFilter(ChoiceFilter):
 
     title = gettext_lazy("queue")
     parameter_name = "queue"
-
-    def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
-        """Return the selected queue as the only choice."""
-        return [(value, value)] if (value := self.value()) else []
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Leave out the jobs of other queues. A deleted job's queue is unknown, so its rejections stay."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django.contrib import admin
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern
 from django.utils.html import format_html
@@ -193,7 +193,7 @@ class WorkerAdmin(StatusPageAdmin):
         *display.add_mobile_labels(last_seen, uptime, host_and_pid, package_version),
     ]
     actions = [drain_workers]
-    search_fields = ["id"]
+    search_fields = ["id", "host"]
     search_help_text = gettext_lazy("Search by worker ID or host.")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -269,12 +269,3 @@ class WorkerAdmin(StatusPageAdmin):
             self.message_user(
                 request, text % {"ids": display.truncate(", ".join(worker_ids), 500), "message": message}
             )
-
-    def get_search_results(
-        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
-    ) -> tuple[QuerySet[Any], bool]:
-        """Find workers by a part of their id or host."""
-        term = search_term.strip()
-        if term:
-            queryset = queryset.filter(Q(pk__icontains=term) | Q(host__icontains=term))
-        return queryset, False

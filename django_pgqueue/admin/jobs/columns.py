@@ -19,6 +19,7 @@ from ...models import Job
 from ..display import (
     EMPTY_VALUE,
     admin_url,
+    render_job_link,
     render_link,
     render_name,
     render_state_badge,
@@ -226,7 +227,7 @@ def unique_key(job: Job) -> str:
     )
     holder = _find_other_job_with_unique_key(job)
     if holder is not None:
-        link = render_link(admin_url("job_change", holder), str(holder))
+        link = render_job_link(holder)
         html = format_html("{}; {}", html, format_html(_("currently held by job {}"), link))
     return format_html("{}</span>", html)
 
