@@ -34,7 +34,6 @@ from ..operations.workers import queue_has_worker
 from . import display
 from .arguments import format_listed_arguments
 from .base import ReadOnlyAdmin, describe_change, get_job_redactor
-from .jobs import columns
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
@@ -269,7 +268,7 @@ def _fetch_sample_jobs(site: AdminSite, request: HttpRequest, ids: Sequence[int]
     return [
         {
             "link": display.render_job_link(job.pk),
-            "state": columns.state(job),
+            "state": display.state(job),
             "task": job.task,
             "arguments": display.truncate(format_listed_arguments(job, reader), MAX_SAMPLE_CHARS),
         }

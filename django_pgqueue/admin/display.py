@@ -31,6 +31,7 @@ from ..constants import SHOWN_AS_RETRIED, State
 from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
 from ..models import Failure, Job, Rejection, Schedule
 from .databases import DATABASE_PARAM, get_page_database
+lazy from ..jobs.progress import get_job_progress
 lazy from ..monitoring.job_story import history
 lazy from ..monitoring.job_story.history import (
     JobHistoryMessage,
@@ -39,7 +40,7 @@ lazy from ..monitoring.job_story.history import (
 )
 
 if TYPE_CHECKING:
-    from .rows import HistoryRecordRow
+    from .rows import HistoryRecordRow, JobRow
 
 EMPTY_VALUE = "-"
 MAX_WORKER_NAME_CHARS = 40
@@ -60,8 +61,7 @@ def render_badge(value: str, choices: type[TextChoices], *, variant: str = "") -
     return format_html('<span class="pgqueue-badge pgqueue-{}">{}</span>', variant, label)
 
 
-def render_state_badge(shown_state: str) -> str:
-    """Render a job's `shown_state` as a badge."""
+def _render_state_badge(shown_state: str) -> str:
     if shown_state == SHOWN_AS_RETRIED:
         return render_badge(_("retried"), State, variant="attention")
     return render_badge(shown_state, State)
@@ -219,6 +219,22 @@ def task_name_and_module(job: Job | Schedule) -> str:
     return format_html(html, job.task, name, break_at_dots(module))
 
 
+@admin.display(description=gettext_lazy("state"))
+def state(job: JobRow) -> str:
+    """Show the job's state. For a running job, add its progress and any cancellation request."""
+    html = _render_state_badge(job.shown_state)
+    if job.state != State.RUNNING:
+        return html
+    if reported := get_job_progress(job):
+        percent = f"{reported.fraction:.0%}"
+        html = format_html(
+            '{} <span class="pgqueue-quiet" title="{}">{}</span>', html, reported.note or percent, percent
+        )
+    if job.cancel_requested_at:
+        html = format_html('{} <span class="pgqueue-quiet">{}</span>', html, _("cancellation requested"))
+    return html
+
+
 def render_job_history_message(part: JobHistoryMessageValue) -> str:
     """Render a message from a job's history as HTML, with links to the objects that it mentions.
 
@@ -237,7 +253,7 @@ def render_job_history_message(part: JobHistoryMessageValue) -> str:
         return render_time_element(part, history.format_timestamp(part))
     if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), break_at_dots(part.key))
-        return format_html("{} {}", link, render_state_badge(part.state)) if part.state else link
+        return format_html("{} {}", link, _render_state_badge(part.state)) if part.state else link
     return break_at_dots(part)
 
 

@@ -22,7 +22,6 @@ from ..display import (
     render_job_link,
     render_link,
     render_name,
-    render_state_badge,
     render_time_element,
     render_worker_name,
     task_name_and_module,
@@ -38,22 +37,6 @@ if TYPE_CHECKING:
     from ..rows import JobRow
 
 MAX_LINE_CHARS = 200
-
-
-@admin.display(description=gettext_lazy("state"))
-def state(job: JobRow) -> str:
-    """Show the job's state. For a running job, add its progress and any cancellation request."""
-    html = render_state_badge(job.shown_state)
-    if job.state != State.RUNNING:
-        return html
-    if reported := get_job_progress(job):
-        percent = f"{reported.fraction:.0%}"
-        html = format_html(
-            '{} <span class="pgqueue-quiet" title="{}">{}</span>', html, reported.note or percent, percent
-        )
-    if job.cancel_requested_at:
-        html = format_html('{} <span class="pgqueue-quiet">{}</span>', html, _("cancellation requested"))
-    return html
 
 
 @admin.display(description=gettext_lazy("progress"))

@@ -45,7 +45,7 @@ from ...monitoring.job_story.workflows import StageProgress, get_workflow_progre
 from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import admin_url, render_link, truncate
-from . import actions, columns
+from . import actions
 from .workflows import build_workflow_context, describe_settling_job
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
     is_in_workflow = row.has_needs or job.has_dependents
     workflow = get_workflow_progress(job.pk, using=using) if is_in_workflow else None
     return {
-        "state_badge": columns.state(job),
+        "state_badge": display.state(job),
         "state_summary": history.state_summary,
         "attempt_summary": history.attempt_summary,
         "retry_refusal": history.retry_refusal,
