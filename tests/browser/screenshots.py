@@ -14,6 +14,7 @@ from random import Random
 from types import ModuleType
 
 import pytest
+from django.db.models.functions import Now
 from PIL import Image
 
 from django_pgqueue import task
@@ -49,7 +50,6 @@ def resolve_outages(at: datetime) -> None:
     """Reduce the sample incident to one backlog, a few failures and one rejected completion."""
     Job.objects.filter(queue=UNSERVED).delete()
     Job.objects.filter(queue=STUCK, lease_until__lt=at).delete()
-    Job.objects.filter(state="running").update(lease_until=at + seconds(25))  # As with the default lease.
     Job.objects.filter(queue=STUCK).update(last_attempted_at=at - minutes(4))
     Job.objects.filter(state="ready", run_after__lt=at - minutes(2.5)).delete()
     Job.objects.filter(task=SYNC, finished_at__lt=at - minutes(4)).delete()
@@ -108,6 +108,8 @@ def test_take_screenshots(
         ("job", f"{APP}job/{ran_twice}/change/", 1000),
     ):
         checker.page.set_viewport_size({"width": 1280, "height": height})
+        # Renew the leases as a worker would, or they would expire on a slow machine.
+        Job.objects.filter(state="running").update(lease_until=Now() + seconds(25))
         checker.open(address)
         checker.page.evaluate("document.documentElement.style.setProperty('--font-family-primary', 'Roboto')")
         image = Image.open(BytesIO(checker.page.screenshot(animations="disabled")))
