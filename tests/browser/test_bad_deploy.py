@@ -68,6 +68,7 @@ def bad_deploy(harness: ProcessHarness, settings: Any, monkeypatch: pytest.Monke
     backend = settings.TASKS["default"]
     settings.TASKS = {"default": {**backend, "OPTIONS": {**backend["OPTIONS"], **options}}}
     monkeypatch.setattr(JobAdmin, "search_time_limit", timedelta(minutes=1))  # For a heavily loaded machine.
+    monkeypatch.setattr("django_pgqueue.admin.jobs.actions.REQUEST_TIME_LIMIT", timedelta(minutes=1))
     record_slow_deploy()
     first = (timezone.now() - timedelta(days=6, hours=12)).replace(minute=0, second=0, microsecond=0)
     Schedule.objects.create(
