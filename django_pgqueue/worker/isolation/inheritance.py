@@ -7,12 +7,12 @@ management command would find.
 
 import decimal
 import gc
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 
-from django.core.cache import BaseCache, caches
+from django.core.cache import caches
 from django.tasks import task_backends
 from django.urls import get_script_prefix, set_script_prefix
 
@@ -66,7 +66,7 @@ class JobContexts:
         context = (self._inherited if provider and provider.inherits_context else self._minimal).copy()
         context.run(decimal.setcontext, self._settings.decimal_context.copy())
         result = context.run(function)
-        are_closed = context.run(_close_caches, self._caches, job)
+        are_closed = context.run(_close_caches, job)
         del context  # The traceback of the job's exception keeps this frame alive.
         # The client of an interrupted job may have an unread reply, which the next job would take for its own.
         was_interrupted = job.stop_reason is not None and job.started_at is not None
@@ -83,14 +83,13 @@ class JobContexts:
             for alias in handler:
                 with suppress(Exception):  # A job that uses this alias gets the error itself.
                     self._minimal.run(handler.__setitem__, alias, handler[alias])  # type: ignore[arg-type]
-        self._caches = self._minimal.run(caches.all, initialized_only=True)  # Each lookup is slow.
         self._inherited = copy_context()
 
 
-def _close_caches(slot_caches: Iterable[BaseCache], job: LocalJob) -> bool:
-    """Close the caches, and return whether all of them could be closed."""
+def _close_caches(job: LocalJob) -> bool:
+    """Close the caches of the current context, and return whether all of them could be closed."""
     are_closed = True
-    for cache in slot_caches:
+    for cache in caches.all(initialized_only=True):
         try:
             cache.close()
         except Exception:

@@ -79,6 +79,12 @@ def test_cache_that_a_job_installs_does_not_reach_the_next_job(harness: PoolHarn
     assert get_cache_of_next_job(harness) is first
 
 
+def test_cache_that_a_job_creates_is_closed_after_it(harness: PoolHarness) -> None:
+    get_cache_of_next_job(harness)
+    caches.settings["tenant"] = caches.settings["default"]
+    assert get_cache_of_next_job(harness, "tenant").closes == 1
+
+
 def test_only_a_job_that_uses_a_broken_alias_fails(harness: PoolHarness) -> None:
     broken, plain = harness.submit(lambda: caches["broken"], lambda: None)
     harness.wait_for_results(broken, plain)
