@@ -367,18 +367,13 @@ class PersistentConnection:
     def _set_up_again(self) -> None:
         """Repeat the last steps of `connect()`, which a reset has undone."""
         wrapper, statement_count = self.wrapper, self._sessions.statement_count
-        # Django itself sets only the role and the time zone, which the reset has restored.
-        is_plain = (
-            self._settings["ENGINE"].startswith("django.") and "assume_role" not in self._settings["OPTIONS"]
-        )
-        if is_plain and not has_receivers(connection_created, _LASTING_RECEIVERS):
-            return
         # A receiver that adds a hook would add another copy for each job.
         hooks = [
             (each, each.copy()) for each in (wrapper.execute_wrappers, *get_handler_lists(wrapper.connection))
         ]
         wrapper.init_connection_state()
-        connection_created.send(sender=type(wrapper), connection=wrapper)
+        if has_receivers(connection_created, _LASTING_RECEIVERS):
+            connection_created.send(sender=type(wrapper), connection=wrapper)
         for current, original in hooks:
             current[:] = original
         self._sessions.statement_count = statement_count

@@ -306,6 +306,20 @@ def test_session_that_needs_no_setup_keeps_its_time_zone(monkeypatch: pytest.Mon
     assert (after, after[2], send.call_count) == (before, "Europe/Berlin", 1)
 
 
+def test_setup_that_a_project_adds_to_djangos_backend_applies_to_each_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    backend = type(connections["default"])
+    original = backend.init_connection_state
+
+    def init_connection_state(self: Any) -> None:
+        original(self)
+        self.connection.execute("SET statement_timeout = '7s'")
+
+    monkeypatch.setattr(backend, "init_connection_state", init_connection_state)
+    assert run_on_job_thread(*[lambda: fetch_all("SHOW statement_timeout")] * 2) == [[("7s",)]] * 2
+
+
 def test_custom_setting_that_a_receiver_made_for_an_earlier_job_is_undefined() -> None:
     tenants = ["acme"]
 
