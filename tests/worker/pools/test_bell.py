@@ -1,6 +1,7 @@
 """An idle child's main thread reads the parent's messages. A busy child's listener does, when the bell rings."""
 
 import os
+import queue
 import socket
 import sys
 import time
@@ -96,8 +97,15 @@ def test_job_has_its_later_messages_applied_whichever_thread_reads_them(
     pair.parent.channel.send_without_blocking(ipc.Lifecycle.STOP)
     if is_read_by_listener:
         pair.child._receive(0)
-    assert pair.child._next_jobs.get().is_cancel_requested
-    assert pair.child._next_jobs.get() is None
+    assert pair.child._receive_next_job().is_cancel_requested
+    assert pair.child._receive_next_job() is None
+
+
+def test_wait_for_a_job_times_out_after_other_messages(pair: Pair) -> None:
+    pair.parent.channel.send_without_blocking(ipc.Lifecycle.PRINT_STACK)
+    with pytest.raises(queue.Empty):
+        pair.child._receive_next_job(timeout=0.01)
+    assert not pair.child._channel.wait(0)
 
 
 def test_programs_that_a_job_starts_do_not_inherit_the_bell(pair: Pair) -> None:
