@@ -1,32 +1,55 @@
-"""The scan of limit keys slows down while no key has capacity."""
+"""A worker that has long found no capacity still notices it soon, if only the scan of limit keys can."""
+
+from collections.abc import Callable
+from datetime import timedelta
 
 import pytest
+from django.db.models import F
 
-from django_pgqueue.models import LimitState
-from django_pgqueue.policies import limits
+from django_pgqueue.models import Job, LimitState
+from django_pgqueue.policies.limits import BlockedJobScanner
 from tests.policies.test_limits_pick_up import add_blocked_job, start_scan
+from tests.support.jobs import new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
+KEY = "last"
+LIMIT = LimitState.objects.filter(key=KEY)
 
 
-def count_runs_until_pause(scanner: limits.BlockedJobScanner) -> int:
-    """Return how many pages are checked before the scanner waits for the poll interval."""
-    runs = 1
+def wait_for_token() -> Callable[[], object]:
+    """Only the worker that used the previous token knows when the next is due, and it may have exited."""
+    new_job(state="blocked", limit_key=KEY, limit_rate=0.001, limit_burst=1)
+    LimitState.objects.create(key=KEY, rate=0.001, burst=1, tokens=0)
+    return lambda: LIMIT.update(refilled_at=F("refilled_at") - timedelta(hours=1))
+
+
+def wait_for_override() -> Callable[[], object]:
+    """If an operator changes several limits at once, only the first is named in a notification."""
+    add_blocked_job(KEY)
+    LimitState.objects.create(key=KEY, concurrency=1, concurrency_override=0)
+    return lambda: LIMIT.update(concurrency_override=None)
+
+
+def wait_for_deletion() -> Callable[[], object]:
+    holder = new_job(limit_key=KEY, limit_concurrency=1)
+    add_blocked_job(KEY)
+    return Job.objects.filter(pk=holder).delete
+
+
+def scan_until_poll_interval(scanner: BlockedJobScanner) -> None:
     scanner.run_once()
     while scanner.get_seconds_until_next_run() is not None:
         scanner.run_once()
-        runs += 1
-    return runs
 
 
-def test_fruitless_scan_is_followed_by_one_page_in_each_interval_until_a_key_has_capacity() -> None:
+@pytest.mark.parametrize("block", [wait_for_token, wait_for_override, wait_for_deletion])
+def test_capacity_is_found_within_one_poll_interval_after_fruitless_scans(block) -> None:
     found: list[str] = []
+    free_capacity = block()
     scanner = start_scan(found)
-    assert count_runs_until_pause(scanner) > 5
-    assert [count_runs_until_pause(scanner) for _ in range(2)] == [1, 1]
-
-    add_blocked_job("new")
-    LimitState.objects.filter(key="full 29").update(concurrency_override=None)
-    assert count_runs_until_pause(scanner) > 5
-    assert set(found) == {"new", "full 29"}
-    assert count_runs_until_pause(scanner) > 5
+    for _ in range(2):
+        scan_until_poll_interval(scanner)
+    assert found == []
+    free_capacity()
+    scan_until_poll_interval(scanner)
+    assert set(found) == {KEY}
