@@ -92,9 +92,11 @@ class SlotShares:
         """
         waiting = [queue for queue in queues if queue not in self._drained]
         seconds = {queue: self._usage[queue].seconds for queue in waiting if queue in self._usage}
-        # A queue counts as slow until one of its jobs has finished. If there are too many new queues to try each in a
-        # slot, and the recent jobs were short enough to prefetch, theirs probably are too.
-        unknown = 0 if limit > free_slots and len(waiting) - len(seconds) > self._slots else math.inf
+        # A queue counts as slow until one of its jobs has finished. Trying each in a slot would stop the prefetch, so
+        # if both the new and the known queues outnumber the slots, the new ones get the median duration.
+        unknown = math.inf
+        if limit > free_slots and min(len(waiting) - len(seconds), len(self._usage)) > self._slots:
+            unknown = sorted(usage.seconds for usage in self._usage.values())[len(self._usage) // 2]
         threshold = max(min(seconds.values(), default=0.0) * LONG_JOB_FACTOR, LONG_JOB_SECONDS)
         slow = {queue for queue in waiting if len(waiting) > 1 and seconds.get(queue, unknown) > threshold}
         yields_until = self._find_yielding_queues(slow, len(waiting))

@@ -6,7 +6,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.models import Job
 from tests.support.jobs import new_jobs
-from tests.worker.loop.test_sharing import SHORT, Worker, fill
+from tests.worker.loop.test_sharing import LONG, SHORT, Worker, fill
 
 pytestmark = pytest.mark.django_db(transaction=True)
 PREFETCH = 100
@@ -71,3 +71,31 @@ def test_idle_worker_divides_its_slots_between_more_new_queues_than_slots() -> N
     fill(*"abcdefgh")
     worker.claimer.request_claim(settings_changed=True)
     assert len(set(worker.claim())) == 3
+
+
+def test_new_queues_beside_one_fast_queue_divide_the_slots() -> None:
+    fill("fast")
+    worker = Worker()
+    worker.claim()
+    worker.finish("fast", SHORT, 4)
+    for queue in "abcdegh":
+        fill(queue)
+        worker.claimer.handle_new_jobs(queue)
+    worker.claim(prefetch=20)
+    assert worker.held.total() == 4
+    assert len(worker.held) >= 3
+
+
+def test_new_queues_are_not_prefetched_if_most_known_ones_are_slow() -> None:
+    worker = Worker()
+    for queue in ("a", "b", "c", "d", "e", "fast"):
+        new_jobs(1, queue=queue)
+        worker.claimer.handle_new_jobs(queue)
+        assert worker.claim() == [queue]
+        worker.finish(queue, SHORT if queue == "fast" else LONG)
+    for queue in "stuvwxyz":
+        fill(queue)
+        worker.claimer.handle_new_jobs(queue)
+    worker.claim(prefetch=20)
+    assert worker.held.total() == 4
+    assert len(worker.held) >= 3
