@@ -19,10 +19,11 @@ from typing import Any, NamedTuple, TypeGuard
 from django.db import transaction
 from django.db.models import Model, Q, QuerySet
 
-from ..constants import FINISHED_STATES, SETTLE_TASK, State
+from ..constants import FINISHED_STATES, PARENT_JOB_HEADER, SETTLE_TASK, State
 from ..db.routing import get_queue_database, iter_queue_databases
 from ..db.sql import fetch_all, select_ids
 from ..models import Job
+from ..models.querysets import build_same_header_sql
 from ..policies.prerequisites import AWAITS_PREREQUISITES
 from .base import OperationResult, build_invalid_id_result, choose_job_database, get_job_id_and_database
 
@@ -65,19 +66,29 @@ class JobSelection:
 type SelectedJobs = JobSelection | Sequence[SelectedJob]
 
 
-# The settling job of each workflow that has no more than its `count` of steps. Uses pgqueue_job_workflow and the
-# primary key, without locks.
+_IS_CHILD = build_same_header_sql(
+    PARENT_JOB_HEADER, "c.headers", f"jsonb_build_object('{PARENT_JOB_HEADER}', j.id)"
+)
+# The settling jobs for add_settling_jobs(), of the workflows that have no more than their `count` of steps. Uses
+# pgqueue_job_workflow, the index of parent jobs and the primary key, without locks.
 SETTLING_JOBS = f"""
     SELECT j.id FROM unnest(%(ids)s::bigint[], %(counts)s::bigint[]) AS w (id, count) CROSS JOIN LATERAL (
-        SELECT max(id) FILTER (WHERE task = '{SETTLE_TASK}') AS id FROM django_pgqueue_job
-        WHERE workflow_id BETWEEN w.id AND w.id OR id = w.id AND workflow_id IS NULL
+        SELECT max(id) FILTER (WHERE task = '{SETTLE_TASK}') AS id,
+               bool_or(task = '{SETTLE_TASK}' AND state = 'done') AS has_settled,
+               bool_or(task <> '{SETTLE_TASK}' AND state IN ('scheduled', 'blocked', 'ready')) AS has_waiting_step
+        FROM django_pgqueue_job WHERE workflow_id BETWEEN w.id AND w.id OR id = w.id AND workflow_id IS NULL
         HAVING count(*) = w.count + 1) AS j
-    WHERE j.id IS NOT NULL
+    WHERE j.id IS NOT NULL AND (j.has_waiting_step OR j.has_settled AND NOT EXISTS (
+        SELECT FROM django_pgqueue_job AS c WHERE {_IS_CHILD} AND c.state <> 'done' OFFSET 0))
 """
 
 
 def add_settling_jobs(selection: JobSelection) -> JobSelection:
-    """Add the settling job of each workflow whose steps are all selected, so that it is deleted as a whole."""
+    """Add the settling job of each workflow whose steps are all selected, so that it is deleted as a whole.
+
+    One of the steps must still wait, or nothing may be left to undo. Clearing out finished jobs, or skipping running
+    ones, must not prevent an `on_failure` step.
+    """
     jobs = Job.objects.using(selection.using)
     steps = jobs.filter(Q(has_dependents=True) | Q(workflow_id__isnull=False)).exclude(task=SETTLE_TASK)
     counts: Counter[int] = Counter()
