@@ -69,7 +69,10 @@ def test_disabled_schedule_can_be_run_by_name() -> None:
     create_schedule(enabled=False)
     assert run_command("list", "nightly").splitlines()[0] == "nightly: disabled"
     assert run_command("run", "nightly", "--by", "anna") == f"Enqueued job {Job.objects.get().pk}.\n"
-    assert Event.objects.get().actor == "anna"
+    assert [event.actor for event in Event.objects.all()] == [
+        "anna",
+        "anna",
+    ]  # Of the job and of the schedule.
     assert "last job: " in run_command("list", "nightly")
     create_schedule("only", task=f"{__name__}.unique_task")
     run_command("run", "only")

@@ -77,7 +77,7 @@ def test_job_can_answer_another_in_one_call_of_run_jobs(at) -> None:
 def test_fault_report_names_receive_answer() -> None:
     send_answer("a", "yes")
     points = "\n".join(map(str, assert_idempotent(ask_and_save).points))
-    assert "receive_answer()" in points and "fence()" not in points
+    assert "context.receive_answer(" in points and "fence(" not in points
 
 
 def test_receiving_an_answer_is_no_effect_to_test() -> None:

@@ -14,6 +14,6 @@ def build_site(folder: Path) -> None:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=280,
     )
     assert process.returncode == 0, process.stderr

@@ -18,6 +18,7 @@ def package_source() -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)  # Sphinx shares the cores with three other test processes.
 def test_site_builds_without_warnings_or_garbled_signatures(tmp_path: Path) -> None:
     build_site(tmp_path)
     page = (tmp_path / "reference/api.html").read_text()

@@ -22,12 +22,12 @@ MODULES = {
     "tax": "decimal.getcontext().prec = 3",
     "jobs": """
         def load_tax():
-            from ..attempt import tax
+            from . import tax
 
         @task
         def disturb():
             decimal.getcontext().prec = 3
-            from ..attempt import same
+            from . import same
             return f"{describe()} {len(str(same.THIRD))}"
 
         @task
