@@ -121,9 +121,15 @@ def test_release_filled_every_table_and_state(upgrade: Upgrade) -> None:
     assert tuple(states[upgrade.ids[state]] for state in STATES) == STATES
 
 
+def with_recorded_zone(row: dict[str, Any]) -> dict[str, Any]:
+    """Migration 0016 fills in the zone of a schedule's next run. The project's TIME_ZONE is UTC."""
+    is_unknown = row.get("next_run_zone") == "" and row["next_run_at"] is not None
+    return {**row, "next_run_zone": row["time_zone"] or "UTC"} if is_unknown else row
+
+
 def test_migrate_keeps_every_value(upgrade: Upgrade) -> None:
     for table, rows in upgrade.rows_before.items():
-        assert upgrade.rows_after[table] == rows, table
+        assert upgrade.rows_after[table] == [with_recorded_zone(row) for row in rows], table
 
 
 def test_results_are_readable(upgrade: Upgrade) -> None:
