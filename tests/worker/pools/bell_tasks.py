@@ -4,6 +4,7 @@ import threading
 import time
 
 from django_pgqueue import JobContext, task
+from django_pgqueue.db.sockets import wait_for_data
 from django_pgqueue.worker.pools import child
 from tests.integration.processes.notes import note
 
@@ -16,8 +17,14 @@ def get_listener_id() -> int | None:
 @task(takes_context=True)
 def hang_without_periodic_checks(context: JobContext) -> None:
     """Leave only the bell to wake the listener, and note the interruption."""
-    seconds, child.WATCH_SECONDS = child.WATCH_SECONDS, 3600
-    time.sleep(2 * seconds)
+    is_waiting = threading.Event()
+
+    def wait_without_timeout(seconds: float, bell: int) -> object:
+        is_waiting.set()
+        return wait_for_data(3600, bell)
+
+    child.wait_for_data = wait_without_timeout
+    is_waiting.wait()
     try:
         note("started", job=context.job_id)
         time.sleep(3600)
