@@ -18,7 +18,7 @@ from testproject import embedded
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 1200
-PYTHON = "3.14"  # The newest that conda-forge offers for Windows. The workflow's Windows job uses 3.15.
+PYTHON = "3.15"
 # pip evaluates environment markers for this machine, so it would omit colorama and tzdata.
 REQUIREMENTS = "aiosmtpd colorama pytest-django pytest-timeout tzdata"
 MIGRATE = "-m django migrate -v0 --settings tests.windows.settings"
