@@ -5,11 +5,12 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from .answers import measure_answers
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
+from .durable import measure_answers, measure_steps
 from .features import measure_features, measure_large_workflows
 from .idle import measure_idle_worker
+from .large_values import measure_large_values
 from .memory import measure_memory
 from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
@@ -29,8 +30,10 @@ BENCHMARKS = {
     "overhead": measure_overhead,
     "features": measure_features,
     "large-workflows": measure_large_workflows,
+    "steps": measure_steps,
     "answers": measure_answers,
     "memory": measure_memory,
+    "large-values": measure_large_values,
     "idle": measure_idle_worker,
     "rate-limits": measure_rate_limits,
     "sharing": measure_sharing,

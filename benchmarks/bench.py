@@ -40,6 +40,7 @@ class WorkloadSizes:
     burst_warm_up_seconds: float = 10.0
     bursts_per_round: int = 2
     latency_samples: int = 30
+    wake_up_samples: int = 10
     rate_seconds: int = 5
     memory_rounds: int = 3
     jobs_per_child: int = 25
@@ -61,6 +62,7 @@ QUICK = WorkloadSizes(
     burst_warm_up_seconds=0,
     bursts_per_round=1,
     latency_samples=2,
+    wake_up_samples=2,
     rate_seconds=1,
     memory_rounds=1,
     jobs_per_child=3,

@@ -62,7 +62,7 @@ def measure_features(bench: BenchmarkRun) -> None:
 def measure_large_workflows(bench: BenchmarkRun) -> None:
     """Measure workflows that fail, grow or finish out of order, each on a new default worker."""
     cases = {f"features/{name}": partial(measure_case, bench, name) for name in LARGE_WORKFLOWS}
-    bench.run_rounds(cases, bench.sizes.rounds)
+    bench.run_rounds(cases, bench.sizes.scaling_rounds)
 
 
 def get_sizes(bench: BenchmarkRun, small: int) -> dict[str, int]:

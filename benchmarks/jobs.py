@@ -8,6 +8,7 @@ from functools import cache
 from .models import Note
 
 QUERIES = 20
+STEPS = 10
 
 
 @cache

@@ -132,3 +132,17 @@ LIBRARIES = {
         backlog=3_000,
     ),
 }
+# Only `durable` measures DBOS.
+DBOS = Library(
+    title="DBOS",
+    adapter="dbos",
+    requirement="dbos",
+    worker="-m benchmarks.adapters.dbos",
+    candidates=(
+        Tuning(2, "--worker-concurrency 4 --polling-interval-sec 0.01"),
+        Tuning(2, "--worker-concurrency 16 --polling-interval-sec 0.05"),
+        Tuning(2, "--worker-concurrency 50 --polling-interval-sec 0.1"),
+    ),
+    backlog=1_500,
+)
+ALL_LIBRARIES = LIBRARIES | {"dbos": DBOS}

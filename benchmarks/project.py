@@ -15,7 +15,7 @@ import psutil
 
 from testproject.lab.processes import Process
 
-from .libraries import LIBRARIES
+from .libraries import ALL_LIBRARIES
 from .network import REMOTE_DELAY_SECONDS, delay_database, delay_server, pool_database
 from .records import read_records
 from .server import REDIS_SOCKET, WORK, call_redis
@@ -34,7 +34,7 @@ class Backlog(NamedTuple):
 
 def install_library(name: str) -> Path:
     """Return the Python interpreter for a library, and create its virtual environment if necessary."""
-    requirement = LIBRARIES[name].requirement
+    requirement = ALL_LIBRARIES[name].requirement
     if not requirement:
         return Path(sys.executable)
     # Celery on this queue runs in the current environment, and both must use the same Celery.
@@ -62,7 +62,7 @@ class Project:
     """A Django project that uses one queue library and one database.
 
     Args:
-        library: A key of `LIBRARIES`.
+        library: A key of `ALL_LIBRARIES`.
         url: The database's URL.
         is_tuned: Whether to use persistent database connections instead of Django's default.
         is_remote: Whether to add REMOTE_DELAY_SECONDS to each of the workers' round trips to PostgreSQL and Redis.
@@ -136,7 +136,7 @@ class Project:
     @contextmanager
     def run_workers(self, options: str = "", count: int = 1) -> Iterator[list[Process]]:
         """Run `count` workers with these command-line options. On exit, kill them and their child processes."""
-        command = [self.python, *LIBRARIES[self.library].worker.split(), *options.split()]
+        command = [self.python, *ALL_LIBRARIES[self.library].worker.split(), *options.split()]
         environment = self.environment()
         with ExitStack() as stack:
             if self.is_remote:

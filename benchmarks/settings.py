@@ -4,9 +4,9 @@ import os
 
 from psycopg.conninfo import conninfo_to_dict
 
-from .libraries import LIBRARIES
+from .libraries import ALL_LIBRARIES
 
-_library = LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
+_library = ALL_LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
 _params = conninfo_to_dict(os.environ["PGQUEUE_DATABASE_URL"])
 
 IS_TUNED = "BENCHMARK_TUNED" in os.environ

@@ -9,20 +9,24 @@ from importlib import import_module
 from importlib.metadata import version
 from itertools import cycle, islice
 from pathlib import Path
+from statistics import median
 
 import django
 from django.core.management import call_command
 
-from benchmarks.libraries import LIBRARIES
+from benchmarks.libraries import ALL_LIBRARIES
 from benchmarks.records import read_records
 
 RECORDS = Path(os.environ["BENCHMARK_RECORDS"])
 SHORT_JOBS = 150
 SHORT_JOB_MILLISECONDS = 2
 IDLE_SECONDS = 1
+ANSWER_PAUSE_SECONDS = (
+    0.2  # Long enough for the worker to become idle, and for no notification to be throttled.
+)
 
 django.setup()
-library = LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
+library = ALL_LIBRARIES[os.environ["BENCHMARK_LIBRARY"]]
 adapter = import_module(f"benchmarks.adapters.{library.adapter}")
 
 
@@ -78,16 +82,22 @@ def time_queries(warm_up_seconds, seconds):
     return run_for(seconds)
 
 
+def time_wake_up(count, samples):
+    """Return the median milliseconds from sending an answer until its job has it, while `count` other jobs wait."""
+    adapter.start_waiting_jobs(int(count))
+    return median(adapter.time_wake_up(ANSWER_PAUSE_SECONDS) for _ in range(int(samples)))
+
+
 COMMANDS = {
     "setup": setup,
     "fill": fill,
     "trickle": enqueue_slowly,
     "burst": time_burst,
     "queries": time_queries,
+    "wake-up": time_wake_up,
     # Only the environment of django_pgqueue can import this module.
     "feature": lambda *arguments: import_module("benchmarks.adapters.features").time_case(*arguments),
     "wait": lambda *arguments: import_module("benchmarks.adapters.features").time_wait(*arguments),
-    "wake-up": lambda *arguments: import_module("benchmarks.adapters.answers").time_wake_up(*arguments),
     "scaling": lambda name, *arguments: vars(import_module("benchmarks.adapters.scaling"))[name](*arguments),
 }
 

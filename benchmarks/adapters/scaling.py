@@ -1,4 +1,4 @@
-"""The jobs of `benchmarks.scaling`. A *held* job is scheduled, until the benchmark makes it ready."""
+"""The jobs of `scaling` and `large_values`. A *held* job is scheduled, until the benchmark makes it ready."""
 
 import time
 from datetime import timedelta
@@ -17,6 +17,26 @@ block_keys = sharing_jobs.block_keys
 
 @task
 def nothing(): ...
+
+
+@task
+def receive_text(text): ...
+
+
+@task
+def return_text(size):
+    return "x" * size
+
+
+@task
+def return_dictionaries(count):
+    return [{"id": number, "name": "x"} for number in range(count)]
+
+
+def enqueue_large_values(task_name, size, count):
+    argument = "x" * int(size) if task_name == "receive_text" else int(size)
+    for _ in range(int(count)):
+        globals()[task_name].enqueue(argument)
 
 
 def time_direct_emails(count):
