@@ -218,6 +218,7 @@ def test_cost_of_a_turn_does_not_grow_with_the_backlog(analyze) -> None:
     )
     statistics = "ANALYZE django_pgqueue_job;"
     with connection.cursor() as cursor:
+        cursor.execute("TRUNCATE django_pgqueue_job CASCADE")  # A scan would read earlier tests' dead rows.
         cursor.execute(finished + (statistics + fill if analyze == "before" else fill + statistics))
     for prepared in (False, True):
         plan = explain(take_turns, using="default", prepared=prepared)

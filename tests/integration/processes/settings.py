@@ -1,8 +1,8 @@
 """Settings of the workers under test: the test project's DATABASES and TASKS, without the shop app.
 
 PROCESS_SETTINGS is a JSON object of overrides. Its keys are `database` (each DATABASES entry), `other` (only
-that entry), `options` (the database OPTIONS), `tasks` (the TASKS OPTIONS, with durations in seconds) and `isolation`
-(the name of a psycopg IsolationLevel).
+that entry), `options` (the database OPTIONS), `tasks` (the TASKS OPTIONS, with durations in seconds), `isolation`
+(the name of a psycopg IsolationLevel) and `time_limits` (constants of `worker.time_limits`).
 """
 
 import json
@@ -10,10 +10,14 @@ import os
 from datetime import timedelta
 
 from django_pgqueue import Backoff
+from django_pgqueue.worker import time_limits
 from testproject.settings import *  # noqa: F403
 from testproject.settings import DATABASES, TASKS
 
 OVERRIDES = json.loads(os.environ.get("PROCESS_SETTINGS", "{}"))
+
+# The worker's other modules are imported after the settings.
+vars(time_limits).update(OVERRIDES.get("time_limits", {}))
 
 INSTALLED_APPS = [
     "django.contrib.contenttypes",

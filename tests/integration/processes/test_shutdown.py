@@ -4,13 +4,13 @@ import os
 import random
 import signal
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 
 from testproject.lab.waiting import pause
 from tests.integration.processes import tasks
-from tests.support.harness import ProcessHarness, Worker
+from tests.support.harness import ProcessHarness
 
 TERM, INT, KILL = signal.SIGTERM, signal.SIGINT, signal.SIGKILL
 QUIT, HUP = signal.SIGQUIT, signal.SIGHUP
@@ -18,6 +18,15 @@ QUIT, HUP = signal.SIGQUIT, signal.SIGHUP
 
 # Rounds of the race between a signal and a claim; 300 take a minute or two.
 FEW_ROUNDS, MANY_ROUNDS = 10, int(os.environ.get("PROCESS_ROUNDS", "30"))
+
+NEVER = 600
+TIME_LIMITS = (
+    "EXIT_TIMEOUT_SECONDS",
+    "IDLE_EXIT_TIMEOUT_SECONDS",
+    "SHUTDOWN_RELEASE_SECONDS",
+    "SHUTDOWN_STATEMENT_SECONDS",
+    "THREAD_JOIN_TIMEOUT_SECONDS",
+)
 
 
 @dataclass
@@ -28,9 +37,6 @@ class SignalCase:
     busy: str  # "idle", "short" (the job ends while draining), "long" (it outlasts --shutdown-timeout 1), "async"
     code: int
     row: dict[str, object] | None = None
-    delay: tuple[float, float] = (0, 1.5)  # seconds from the last signal, or from the end of a short job
-    worker: Worker = field(init=False)
-    job: int = field(init=False)
 
     def __str__(self) -> str:
         return f"{'+'.join(item.name for item in self.signals)} {self.busy}"
@@ -48,9 +54,9 @@ CASES = [
     SignalCase((TERM,), "short", 0, DONE),
     SignalCase((INT,), "short", 0, DONE),
     SignalCase((KILL,), "short", -9, RUNNING),
-    SignalCase((TERM,), "long", 0, RELEASED, (0.9, 3)),
-    SignalCase((INT,), "long", 0, RELEASED, (0.9, 3)),
-    SignalCase((TERM,), "async", 0, RELEASED, (0.9, 3)),
+    SignalCase((TERM,), "long", 0, RELEASED),
+    SignalCase((INT,), "long", 0, RELEASED),
+    SignalCase((TERM,), "async", 0, RELEASED),
     SignalCase((KILL,), "long", -9, RUNNING),
     SignalCase((TERM, TERM), "long", 128 + 15, RUNNING),
     SignalCase((INT, INT), "long", 128 + 2, RUNNING),
@@ -64,56 +70,39 @@ CASES = [
 
 
 @pytest.mark.slow
-@pytest.mark.nightly_variants
-@pytest.mark.parametrize("pool", ["processes", "threads"])
-def test_each_signal_gives_expected_exit_code_and_job_state(harness: ProcessHarness, pool: str) -> None:
-    for number, case in enumerate(CASES):
-        case.job = 0
-        if case.busy != "idle":
-            task = "ahold" if case.busy == "async" else "hold"
-            case.job = harness.enqueue(task, f"{case.busy}{number}", queue=f"q{number}")
-        # The drain must last long enough for a second signal to interrupt it.
-        timeout = "60" if len(case.signals) > 1 or case.busy in ("idle", "short") else "1"
-        flags = ("--queue-name", f"q{number}", "--shutdown-timeout", timeout, "--lease", "30")
-        case.worker = harness.worker(*flags, "--pool", pool, "--concurrency", "2", wait=False)
-    harness.wait_until_registered(*[case.worker for case in CASES])
-    problems = [
-        problem for number, case in enumerate(CASES) for problem in run_signal_case(harness, number, case)
-    ]
-    assert problems == []
+@pytest.mark.parametrize("pool", ["processes", pytest.param("threads", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_each_signal_gives_expected_exit_code_and_job_state(
+    harness: ProcessHarness, case: SignalCase, pool: str
+) -> None:
+    """No step of the shutdown may wait for its time limit. The limits are raised, so that one that does hangs."""
+    job = None if case.busy == "idle" else harness.enqueue("ahold" if case.busy == "async" else "hold", "end")
+    reaches_timeout = case.row == RELEASED
+    worker = harness.worker(
+        *("--shutdown-timeout", "1" if reaches_timeout else str(NEVER), "--lease", "30"),
+        *("--pool", pool, "--concurrency", "2"),
+        settings={"time_limits": dict.fromkeys(TIME_LIMITS, NEVER)},
+    )
+    if job:
+        harness.wait_note("started", job)
 
+    started_at = time.monotonic()
+    worker.send(case.signals[0])
+    for item in case.signals[1:]:
+        worker.wait_for_output("Stopping")
+        if item == TERM:
+            pause(2)  # An earlier SIGTERM would be a duplicate.
+        worker.send(item)
+    if case.row == DONE:
+        worker.wait_for_output("Stopping")
+        harness.open("end")
 
-def run_signal_case(harness: ProcessHarness, number: int, case: SignalCase) -> list[str]:
-    """Send the case's signals and return a description of each unmet expectation."""
-    if case.job:
-        harness.wait_note("started", case.job)
-    for position, item in enumerate(case.signals):
-        if position:
-            case.worker.wait_for(
-                lambda: "Stopping" in case.worker.output, what="the first signal was received"
-            )
-            if item == TERM:
-                pause(2)  # An earlier SIGTERM would be a duplicate.
-        started_at = time.monotonic()
-        case.worker.send(item)
-    if case.busy == "short":
-        if case.signals != (KILL,):
-            case.worker.wait_for(lambda: "Stopping" in case.worker.output, what="the worker is draining")
-        harness.open(f"short{number}")
-        started_at = time.monotonic()
-    code = case.worker.wait()
-    delay = time.monotonic() - started_at
-    problems = []
-    if code != case.code:
-        problems.append(f"{case}: exit code {code}, not {case.code}\n{case.worker.output}")
-    if case.row and not harness.job_matches(case.job, **case.row):
-        problems.append(f"{case}: {harness.job(case.job)}, not {case.row}")
-    if not case.delay[0] <= delay <= case.delay[1]:
-        problems.append(f"{case}: exiting took {delay:.1f} s")
-    worker_rows = harness.count("django_pgqueue_worker", "id = %s", case.worker.id)
-    if worker_rows != (case.code != 0):
-        problems.append(f"{case}: {worker_rows} rows of the worker are left")
-    return problems
+    assert worker.wait(15) == case.code, worker.output
+    if reaches_timeout:
+        assert time.monotonic() - started_at >= 1
+    if job:
+        harness.assert_job(job, **case.row)
+    assert harness.count("django_pgqueue_worker", "id = %s", worker.id) == (case.code != 0)
 
 
 @pytest.mark.slow
