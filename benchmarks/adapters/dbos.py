@@ -36,7 +36,9 @@ def wait_for_answer():
 
 
 def launch():
-    DBOS(config={"name": NAME, "system_database_url": URL, "enable_otlp": False})
+    # With the same ID, a starting worker would recover the jobs that another is running.
+    executor_id = os.environ.get("BENCHMARK_WORKER", "setup")
+    DBOS(config={"name": NAME, "system_database_url": URL, "executor_id": executor_id, "enable_otlp": False})
     DBOS.launch()
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.publish import render_features
 from benchmarks.results import Results
+from benchmarks.sections.costs import render_features
 
 ROOT = Path(__file__).parents[3]
 

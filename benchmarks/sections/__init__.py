@@ -1,0 +1,1 @@
+"""Turn results into the sections of the documentation that `publish` fills in."""
