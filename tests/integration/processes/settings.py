@@ -17,7 +17,9 @@ from testproject.settings import DATABASES, TASKS
 OVERRIDES = json.loads(os.environ.get("PROCESS_SETTINGS", "{}"))
 
 # The worker's other modules are imported after the settings.
-vars(time_limits).update(OVERRIDES.get("time_limits", {}))
+for _name, _seconds in OVERRIDES.get("time_limits", {}).items():
+    assert hasattr(time_limits, _name), _name
+    setattr(time_limits, _name, _seconds)
 
 INSTALLED_APPS = [
     "django.contrib.contenttypes",

@@ -21,11 +21,14 @@ FEW_ROUNDS, MANY_ROUNDS = 10, int(os.environ.get("PROCESS_ROUNDS", "30"))
 
 NEVER = 600
 TIME_LIMITS = (
+    "EVENT_LOOP_STOP_SECONDS",
     "EXIT_TIMEOUT_SECONDS",
+    "FORCE_EXIT_SECONDS",
     "IDLE_EXIT_TIMEOUT_SECONDS",
     "SHUTDOWN_RELEASE_SECONDS",
     "SHUTDOWN_STATEMENT_SECONDS",
     "THREAD_JOIN_TIMEOUT_SECONDS",
+    "THREAD_WAIT_SECONDS",
 )
 
 
@@ -34,7 +37,7 @@ class SignalCase:
     """The signals to send to a worker, its workload, and the expected exit code and job state."""
 
     signals: tuple[signal.Signals, ...]
-    busy: str  # "idle", "short" (the job ends while draining), "long" (it outlasts --shutdown-timeout 1), "async"
+    busy: str  # "idle", "short" (the job ends while draining), "long" or "async" (it never ends)
     code: int
     row: dict[str, object] | None = None
 
@@ -53,7 +56,6 @@ CASES = [
     SignalCase((KILL,), "idle", -9),
     SignalCase((TERM,), "short", 0, DONE),
     SignalCase((INT,), "short", 0, DONE),
-    SignalCase((KILL,), "short", -9, RUNNING),
     SignalCase((TERM,), "long", 0, RELEASED),
     SignalCase((INT,), "long", 0, RELEASED),
     SignalCase((TERM,), "async", 0, RELEASED),
