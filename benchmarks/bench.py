@@ -139,11 +139,13 @@ class BenchmarkRun:
         *,
         jobs: int,
         must_drain: bool = False,
+        stretch: int = 1,
         **options: bool,
     ) -> float:
         """Return how many jobs that insert a row the workers run per second. The options are those of `Project`.
 
         If the backlog of `jobs` runs out, the sample is repeated with twice as many, which later rounds keep.
+        `stretch` multiplies the length of the warm-up and the sample, for slow jobs.
         """
         key = (library, task_name, tuning)
         while True:
@@ -154,8 +156,8 @@ class BenchmarkRun:
                     count,
                     options=tuning.options,
                     workers=tuning.workers,
-                    warm_up_seconds=self.sizes.warm_up_seconds,
-                    seconds=self.sizes.sample_seconds,
+                    warm_up_seconds=self.sizes.warm_up_seconds * stretch,
+                    seconds=self.sizes.sample_seconds * stretch,
                     must_drain=must_drain,
                 )
             except BacklogTooSmall:

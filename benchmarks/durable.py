@@ -22,6 +22,7 @@ def measure_steps(bench: BenchmarkRun) -> None:
             tuning,
             "run_steps",
             jobs=DBOS.backlog,
+            stretch=3,
             is_tuned=tuning != DEFAULTS,
         )
         for library, tunings in STEP_TUNINGS.items()
@@ -31,7 +32,7 @@ def measure_steps(bench: BenchmarkRun) -> None:
 
 
 def measure_answers(bench: BenchmarkRun) -> None:
-    """Measure a new default worker in each round. DBOS needs a thread for each waiting job, so it gets only a few."""
+    """Measure a new default worker in each round. Each synchronous DBOS job waits on a thread, so it gets few."""
     few, many = bench.sizes.waiting_jobs
     cases = {
         f"answers/{library}/{count}": partial(measure_wake_up, bench, library, count)

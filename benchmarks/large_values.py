@@ -21,7 +21,7 @@ CASES = {
     "small": ("Small arguments and results", "return_text", 1),
     "text-argument": ("16 MiB of text as an argument", "receive_text", 2**24 - 100),
     "text-result": ("16 MiB of text as the result", "return_text", 2**24 - 100),
-    "dictionaries": ("500,000 small dictionaries as the result", "return_dictionaries", 500_000),
+    "dictionaries": ("12 MiB of small dictionaries as the result", "return_dictionaries", 500_000),
 }
 
 

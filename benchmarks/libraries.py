@@ -138,10 +138,10 @@ DBOS = Library(
     adapter="dbos",
     requirement="dbos",
     worker="-m benchmarks.adapters.dbos",
+    # More slots would wait for DBOS's pool of 20 connections.
     candidates=(
         Tuning(2, "--worker-concurrency 4 --polling-interval-sec 0.01"),
         Tuning(2, "--worker-concurrency 16 --polling-interval-sec 0.05"),
-        Tuning(2, "--worker-concurrency 50 --polling-interval-sec 0.1"),
     ),
     backlog=1_500,
 )

@@ -46,7 +46,7 @@ def render_machine(results: Results) -> str:
 
 def render_summary(results: Results) -> str:
     def format_rate(name: str) -> str:
-        return format_range(results.samples[name]) if name in results.samples else ""
+        return format_range(results.samples[name]) if name in results.samples else "Not run"
 
     rows = [
         (
@@ -141,7 +141,7 @@ def render_memory(results: Results) -> str:
 
 def render_headline(results: Results) -> str:
     def compare(job: str, label: str, peer: str) -> str:
-        return f"{median(results.ratios(f'{job}/pgqueue/{label}', f'{job}/{peer}/{label}')):.2f}"
+        return f"{median(results.ratios(f'{job}/pgqueue/{label}', f'{job}/{peer}/{label}')):.1f}"
 
     rows = [
         (
@@ -155,4 +155,15 @@ def render_headline(results: Results) -> str:
         for peer in ("celery", "pgqueuer", "procrastinate")
     ]
     columns = (title for name, title in THROUGHPUT_COLUMNS.items() if not name.endswith("remote"))
-    return render_table(("Compared with", *columns), rows)
+    table = render_table(("Compared with", *columns), rows)
+    shares = [
+        median(results.ratios(f"celery/celery-pgqueue/{name}", f"celery/celery/{name}"))
+        for name in CELERY_CASES
+        if name.startswith("acks_late=False")
+    ]
+    rate = round(results.median("orm/pgqueue/defaults"), -2)
+    return (
+        f"{table}\n\nThese are native tasks, and a default worker runs about {rate:,.0f} single inserts per second. "
+        f"Very short Celery tasks without `acks_late` run at {min(shares):.0%} to {max(shares):.0%} of their speed "
+        "on Redis."
+    )
