@@ -39,7 +39,7 @@ def measure_round(bench: BenchmarkRun) -> None:
             pss = sum(process.memory_full_info().pss for process in list_process_tree(worker.pid))
     bench.results.add("idle/statements", statements / seconds, "statements/s")
     bench.results.add("idle/wake-ups", wakeups / seconds, "wake-ups/s")
-    bench.results.add("idle/pss", pss / 2**20, "MB")
+    bench.results.add("idle/pss", pss / 2**20, "MiB")
 
 
 def count_wakeups(pid: int) -> int:

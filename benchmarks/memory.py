@@ -81,7 +81,7 @@ def measure_worker(bench: BenchmarkRun, name: str) -> None:
             wait_for(lambda: sum(not process.is_running() for process in processes) == CHILDREN, [worker])
             replace_seconds = (get_cpu_seconds(worker.pid) - before) / CHILDREN
     bench.results.add(f"memory/{name}/start", start_seconds, "s")
-    bench.results.add(f"memory/{name}/pss", pss / 2**20, "MB")
+    bench.results.add(f"memory/{name}/pss", pss / 2**20, "MiB")
     bench.results.add(f"memory/{name}/replace", replace_seconds, "s")
 
 

@@ -98,7 +98,7 @@ def render_idle(results: Results) -> str:
     return (
         f"Each second, a default worker without jobs runs {results.median('idle/statements'):.1f} SQL statements, "
         f"and its threads wake up {results.median('idle/wake-ups'):.0f} times in total. "
-        f"In a minimal project, its processes have a total PSS of {results.median('idle/pss'):.0f} MB. "
+        f"In a minimal project, its processes have a total PSS of {results.median('idle/pss'):.0f} MiB. "
         f"It uses {results.median('waiting-keys/0/cpu') / 10:.1f}% of a core, including PostgreSQL, and "
         f"{results.median(f'waiting-keys/{IDLE_KEYS}/cpu') / 10:.1f}% while {IDLE_KEYS:,} keys wait for their "
         "rate limits."

@@ -37,7 +37,7 @@ def render_machine(results: Results) -> str:
     rounds = len(results.samples["orm/pgqueue/tuned"])
     spread = "range" if rounds < MIN_SAMPLES_FOR_QUARTILES else "quartiles"
     return (
-        "The figures come from one run on {date}, with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and "
+        "The figures were measured on {date}, with Python {Python}, Django {Django}, PostgreSQL {PostgreSQL} and "
         "Redis {Redis} on one machine ({CPU}). ".format_map(results.facts)
         + f"Unless stated otherwise, each is the median of {rounds} rounds, with the {spread} in parentheses. "
         f"A commit waited {format_range(results.samples['flush'])} ms for the disk."
@@ -131,7 +131,7 @@ def render_celery(results: Results) -> str:
 def render_memory(results: Results) -> str:
     if "memory/celery/pss" not in results.samples:
         return "Memory is measured only on Linux."
-    columns = {"pss": "Total PSS (MB)", "start": "CPU to start (s)", "replace": "CPU to replace a child (s)"}
+    columns = {"pss": "Total PSS (MiB)", "start": "CPU to start (s)", "replace": "CPU to replace a child (s)"}
     rows = [
         (title, *(format_range(results.samples[f"memory/{name}/{column}"]) for column in columns))
         for name, (title, _, _) in WORKERS.items()
