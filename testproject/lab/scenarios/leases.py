@@ -116,7 +116,7 @@ def cancel_while_claimed(lab: ScenarioContext) -> None:
         lab.wait_for_query(
             "operations.cancel(1) waits for the claim's row lock",
             "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() "
-            "AND wait_event_type = 'Lock' AND query LIKE '%%cancel_requested_at%%')",
+            "AND wait_event = 'transactionid')",
         )
     canceller.join(20)
     lab.record.call("operations.cancel(1)", replies)
