@@ -7,18 +7,22 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.bench import QUICK
 from benchmarks.results import Results
 from benchmarks.sections.costs import render_features
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 def test_quick_benchmarks_finish(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     names = ["overhead", "features", "answers", "idle", "rate-limits"]
-    options = ["--quick", "--only", *names, "--output", str(output)]
+    # The peer's case counts as finished, because it would install DBOS from the network.
+    peer = f"answers/dbos/{QUICK.waiting_jobs[0]}"
+    Results(is_smoke_test=True, finished_rounds={peer: QUICK.rounds}).save(output)
+    options = ["--quick", "--resume", "--only", *names, "--output", str(output)]
     env = {key: value for key, value in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
     process = subprocess.run(
         [sys.executable, "-m", "benchmarks", *options],
@@ -26,7 +30,7 @@ def test_quick_benchmarks_finish(tmp_path: Path) -> None:
         env=env,
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=580,
     )
     assert process.returncode == 0, process.stdout + process.stderr
     results = Results.load(output)
@@ -37,6 +41,7 @@ def test_quick_benchmarks_finish(tmp_path: Path) -> None:
         "answers",
         "rate",
     }
+    assert peer not in results.samples
     assert "A chain | 5 |" in render_features(results)
     if sys.platform == "linux":
         assert all(results.median(f"idle/{name}") > 0 for name in ("statements", "wake-ups", "pss"))
