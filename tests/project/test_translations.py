@@ -119,10 +119,10 @@ def fullwidth_incident(db: None) -> Incident:
     found = incident.create_incident()
     convert_stored_text_to_fullwidth()
     operate_on_jobs(to_fullwidth("anna"))
-    for event in Event.objects.exclude(note=""):
-        Event.objects.filter(pk=event.pk).update(note=to_fullwidth(event.note))
     create_history_records(Job.objects.get(pk=found.ran_twice))
     create_queues_limits_and_schedules()
+    for event in Event.objects.exclude(note=""):  # Notes are stored in English.
+        Event.objects.filter(pk=event.pk).update(note=to_fullwidth(event.note))
     return found
 
 
