@@ -14,14 +14,16 @@ def wait_for_row(harness: ProcessHarness, condition: str) -> None:
 
 
 @pytest.mark.nightly_variants
-def test_memory_includes_a_job_that_is_still_running(harness: ProcessHarness, pool: str) -> None:
+def test_memory_includes_jobs_that_are_still_running(harness: ProcessHarness, pool: str) -> None:
     harness.worker("--pool", pool, "--concurrency", "2", "--lease", "2", "--max-memory", "900")
     harness.enqueue_many("hold_memory", 1, args=[300, "end"])
+    # Idle processes share most of their pages, so only a second job sets the total apart from the largest child.
+    harness.enqueue_many("hold_memory", 1, args=[100, "end"])
     child = (
-        "child_memory_mb BETWEEN 300 AND memory_mb - 20" if pool == "processes" else "child_memory_mb IS NULL"
+        "child_memory_mb BETWEEN 300 AND memory_mb - 80" if pool == "processes" else "child_memory_mb IS NULL"
     )
-    # A heartbeat can report the memory while the job is still allocating it.
-    wait_for_row(harness, f"memory_mb > 300 AND running = 1 AND {child}")
+    # A heartbeat can report the memory while the jobs are still allocating it.
+    wait_for_row(harness, f"memory_mb > 400 AND running = 2 AND {child}")
     assert harness.count(WORKERS, "max_memory_mb = 900 AND pool = %s AND version = %s", pool, __version__)
     harness.open("end")
     wait_for_row(harness, "memory_mb < 300 AND running = 0")
