@@ -121,7 +121,7 @@ def fullwidth_incident(db: None) -> Incident:
     operate_on_jobs(to_fullwidth("anna"))
     create_history_records(Job.objects.get(pk=found.ran_twice))
     create_queues_limits_and_schedules()
-    for event in Event.objects.exclude(note=""):  # Notes are stored in English.
+    for event in Event.objects.exclude(note=""):  # A note is shown as it was stored.
         Event.objects.filter(pk=event.pk).update(note=to_fullwidth(event.note))
     return found
 
