@@ -146,10 +146,12 @@ def test_old_worker_leaves_jobs_to_busy_new_worker_beyond_grace(
 
 def test_batch_workers_set_aside_and_bring_back_backlog(harness: ProcessHarness, deploy: Deploy) -> None:
     new_jobs(BACKLOG, task=TASK)
-    assert deploy("without", "--batch", wait=False).wait(TIMEOUT_SECONDS) == 0
+    # On a busy machine, a job that a slot has postponed for a second can become ready before the worker exits.
+    worker = deploy("without", "--batch", faults="long-postponements", wait=False)
+    assert worker.wait(TIMEOUT_SECONDS) == 0
     assert harness.states() == {"scheduled": BACKLOG}
     assert deploy("with", "--batch", wait=False).wait(TIMEOUT_SECONDS) == 0
-    # The first worker's slots have postponed the jobs that they tried, which may not be due yet.
+    # The first worker's slots have postponed the jobs that they tried, which are not due yet.
     assert not Job.objects.exclude(state="done").filter(generation=0).exists()
     assert not Failure.objects.exists()
 
