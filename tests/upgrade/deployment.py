@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -12,6 +10,7 @@ from typing import Any
 
 from testproject.lab.processes import Children, WorkerProcess
 from tests.support.databases import create_scratch_database
+from tests.support.forkserver import ForkedWorkerProcess, run_forked
 from tests.support.harness import ProcessHarness
 from tests.support.interpreter import ROOT
 
@@ -50,14 +49,8 @@ class Version:
         return worker
 
     def _run(self, *arguments: str) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", *arguments],
-            env=self.environment,
-            cwd=self.children.folder,  # `-m` puts the working directory first on the path.
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
+        # `-m` puts the working directory first on the path.
+        done = run_forked(["-m", *arguments], env=self.environment, cwd=self.children.folder)
         assert done.returncode == 0, f"The {self.name} code failed in {arguments}:\n{done.stderr}"
         return done.stdout
 
@@ -103,7 +96,7 @@ def deploy_release(release_root: Path, folder: Path) -> Iterator[Deployment]:
     with ExitStack() as stack:
         url = stack.enter_context(create_scratch_database())
         harness = stack.enter_context(closing(ProcessHarness(url, folder)))
-        children = stack.enter_context(closing(Children(folder)))
+        children = stack.enter_context(closing(Children(folder, ForkedWorkerProcess)))
         old = Version("old", release_root, url, children)
         old.migrate()
         yield Deployment(old, Version("new", ROOT, url, children), harness)

@@ -4,7 +4,6 @@ import json
 import os
 import pickle
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -12,7 +11,7 @@ from datetime import timedelta
 from itertools import count
 from pathlib import Path
 from textwrap import dedent
-from typing import Any
+from typing import Any, BinaryIO
 from uuid import uuid4
 
 import psycopg
@@ -22,9 +21,32 @@ from psycopg.rows import namedtuple_row
 from testproject.lab.processes import ROOT, Process, WorkerProcess
 from testproject.lab.waiting import until
 from tests.support.databases import build_database_url
+from tests.support.forkserver import ForkedProcess, ForkedWorkerProcess, fork
 
 TIMEOUT = timedelta(seconds=30)
 FINISHED_STATES = ("done", "failed", "cancelled")
+# The fork server imports these once. None of them may create an app.
+CELERY_MODULES = (
+    "celery.app.amqp",
+    "celery.app.base",
+    "celery.app.control",
+    "celery.app.trace",
+    "celery.apps.worker",
+    "celery.backends.base",
+    "celery.canvas",
+    "celery.fixups.django",
+    "django.contrib.admin",
+    "kombu.transport.virtual",
+    "unittest.mock",
+)
+
+
+class SiteProcess(ForkedProcess):
+    preloaded = CELERY_MODULES
+
+
+class SiteWorker(ForkedWorkerProcess):
+    preloaded = CELERY_MODULES
 
 
 class ClientError(Exception):
@@ -34,17 +56,17 @@ class ClientError(Exception):
 class Client:
     """A process of the project that runs a test's code, as a web server would. Variables outlive each call."""
 
-    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
-        self._process = process
+    def __init__(self, requests: BinaryIO, replies: BinaryIO, log: Path) -> None:
+        self._requests = requests
+        self._replies = replies
         self.log = log
 
     def run(self, source: str, **variables: Any) -> Any:
         """Run Python code, and return the value of its last expression. `mysite.client` lists the imported names."""
-        assert self._process.stdin and self._process.stdout
-        self._process.stdin.write(pickle.dumps((dedent(source), variables)))
-        self._process.stdin.flush()
+        self._requests.write(pickle.dumps((dedent(source), variables)))
+        self._requests.flush()
         try:
-            value, error = pickle.load(self._process.stdout)
+            value, error = pickle.load(self._replies)
         except EOFError:
             raise AssertionError(f"The client has exited:\n{self.log.read_text()}") from None
         if error:
@@ -86,7 +108,7 @@ class Site:
     def start_worker(self, *flags: str, settings: str = "", wait: bool = True) -> WorkerProcess:
         """Start `runworker`, and by default wait until it is ready."""
         env = self.build_environment(settings)
-        worker = WorkerProcess(*flags, log=self._build_log_path("worker"), env=env, cwd=self.folder)
+        worker = SiteWorker(*flags, log=self._build_log_path("worker"), env=env, cwd=self.folder)
         self._cleanup.callback(kill_with_children, worker)
         self.workers.append(worker)
         if wait:
@@ -96,7 +118,7 @@ class Site:
     def start(self, module: str, *arguments: str, settings: str = "") -> Process:
         """Start `python -m module`, such as "django" or "celery"."""
         command, env = [sys.executable, "-m", module, *arguments], self.build_environment(settings)
-        process = Process(module, command, log=self._build_log_path(module), env=env, cwd=self.folder)
+        process = SiteProcess(module, command, log=self._build_log_path(module), env=env, cwd=self.folder)
         self._cleanup.callback(kill_with_children, process)
         return process
 
@@ -109,18 +131,25 @@ class Site:
     def start_client(self, settings: str = "") -> Client:
         """Start another client."""
         log = self._build_log_path("client")
-        with log.open("wb") as errors:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "mysite.client"],
-                env=self.build_environment(settings),
-                cwd=self.folder,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-            )
-        self._cleanup.enter_context(process)
+        requests, replies = log.with_suffix(".in"), log.with_suffix(".out")
+        os.mkfifo(requests)
+        os.mkfifo(replies)
+        process = fork(
+            ["-m", "mysite.client"],
+            env={**self.build_environment(settings), "PYTHONUNBUFFERED": "1"},
+            cwd=self.folder,
+            stdin=requests,
+            stdout=replies,
+            stderr=log,
+            preloaded=CELERY_MODULES,
+        )
+        self._cleanup.callback(process.wait)
         self._cleanup.callback(process.kill)
-        return Client(process, log)
+        # Opening a pipe waits for its other end, so the order is the same as in the client.
+        pipes = [
+            self._cleanup.enter_context(pipe.open(mode)) for pipe, mode in ((requests, "wb"), (replies, "rb"))
+        ]
+        return Client(*pipes, log)
 
     @property
     def client(self) -> Client:

@@ -11,9 +11,9 @@ from .project import Project
 
 
 @pytest.fixture
-def project(tmp_path: Path, scratch: str) -> Project:
-    """Return a new project with an empty database."""
-    return Project(tmp_path, scratch)
+def forks(request: pytest.FixtureRequest) -> bool:
+    """Return whether the test's commands may start from the fork server."""
+    return not request.node.get_closest_marker("startup")
 
 
 @pytest.fixture(scope="session")
@@ -25,7 +25,7 @@ def migrated_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def site(tmp_path: Path, migrated_url: str) -> Iterator[Project]:
+def project(tmp_path: Path, migrated_url: str, forks: bool) -> Iterator[Project]:
     """Yield a new project whose database has the queue's tables."""
     with create_scratch_database(copy_of=migrated_url) as url:
-        yield Project(tmp_path, url)
+        yield Project(tmp_path, url, forks=forks)

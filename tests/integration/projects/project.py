@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
+from tests.support.forkserver import run_forked
 from tests.support.harness import add_no_preload_flag
 
 START_METHOD_PROBE = """
@@ -40,9 +42,13 @@ TASKS = """
 
 
 class Project:
-    """A new project called `mysite` that has the queue installed, and tasks in `mysite.tasks`."""
+    """A new project called `mysite` that has the queue installed, and tasks in `mysite.tasks`.
 
-    def __init__(self, folder: Path, database_url: str) -> None:
+    If `forks` is true, `manage()` uses the fork server. `start()` always starts a new interpreter.
+    """
+
+    def __init__(self, folder: Path, database_url: str, *, forks: bool = True) -> None:
+        self.forks = forks
         self.folder = folder
         self.database_url = database_url
         call_command("startproject", "mysite", str(folder))
@@ -77,11 +83,7 @@ class Project:
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a `manage.py` command whose standard output and standard error go to one pipe."""
         return subprocess.Popen(
-            [
-                sys.executable,
-                "manage.py",
-                *(add_no_preload_flag(arguments) if "runworker" in arguments else arguments),
-            ],
+            [sys.executable, *build_command(arguments)],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -92,6 +94,11 @@ class Project:
 
     def manage(self, *arguments: str) -> str:
         """Run a `manage.py` command that must succeed, and return its output."""
+        if self.forks:
+            command, env = build_command(arguments), self.environment
+            done = run_forked(command, env=env, cwd=self.folder, merge_output=True)
+            assert done.returncode == 0, done.stdout
+            return done.stdout
         with self.start(*arguments) as process:
             try:
                 output, _ = process.communicate(timeout=90)
@@ -110,15 +117,19 @@ class Project:
             return connection.execute(statement).fetchall()
 
 
-def insert_jobs(site: Project, *names: str) -> None:
+def build_command(arguments: Sequence[str]) -> list[str]:
+    return ["manage.py", *(add_no_preload_flag(arguments) if "runworker" in arguments else arguments)]
+
+
+def insert_jobs(project: Project, *names: str) -> None:
     """Insert a job with one attempt for each of these tasks in `mysite.tasks`."""
     values = ", ".join(f"('mysite.tasks.{name}', 1)" for name in names)
-    site.sql(f"INSERT INTO django_pgqueue_job (task, max_attempts) VALUES {values} RETURNING id")
+    project.sql(f"INSERT INTO django_pgqueue_job (task, max_attempts) VALUES {values} RETURNING id")
 
 
-def add_celery(site: Project) -> None:
+def add_celery(project: Project) -> None:
     """Give the project a Celery app that uses the queue as its transport."""
-    site.append(
+    project.append(
         "mysite/settings.py",
         """
         INSTALLED_APPS += ["django_pgqueue.contrib.celery"]
@@ -127,7 +138,7 @@ def add_celery(site: Project) -> None:
         CELERY_BROKER_URL = "pgqueue://"
         """,
     )
-    site.append(
+    project.append(
         "mysite/__init__.py",
         """
         from celery import Celery

@@ -11,6 +11,7 @@ import pytest
 from .project import START_METHOD_PROBE, Project, add_celery, insert_jobs
 
 pytestmark = [
+    pytest.mark.startup,
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks the children"),
 ]
@@ -42,19 +43,20 @@ def in_worker_init(source: str) -> str:
     return f"from celery import signals\n@signals.worker_init.connect\ndef start(**kwargs):\n{body}\n"
 
 
-def run_probe(site: Project, source: str, *flags: str) -> tuple[str, str]:
+def run_probe(project: Project, source: str, *flags: str) -> tuple[str, str]:
     """Run a worker whose tasks module includes `source`. Return how its child was started, and its output."""
-    add_celery(site)
-    site.append("mysite/tasks.py", START_METHOD_PROBE)
-    site.append(
+    add_celery(project)
+    project.append("mysite/tasks.py", START_METHOD_PROBE)
+    project.append(
         "mysite/tasks.py", "import logging.handlers, multiprocessing, socket, subprocess, threading\n"
     )
-    site.append("mysite/tasks.py", source)
-    insert_jobs(site, "probe")
-    output = site.manage("runworker", "--batch", "-c1", *flags)
-    return site.sql("SELECT result FROM django_pgqueue_job")[0][0], " ".join(output.split())
+    project.append("mysite/tasks.py", source)
+    insert_jobs(project, "probe")
+    output = project.manage("runworker", "--batch", "-c1", *flags)
+    return project.sql("SELECT result FROM django_pgqueue_job")[0][0], " ".join(output.split())
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("wrap", [str, in_worker_init], ids=["at import", "in worker_init"])
 @pytest.mark.parametrize(
     ("value", "finding"),
@@ -66,19 +68,19 @@ def run_probe(site: Project, source: str, *flags: str) -> tuple[str, str]:
     ids=["pipe", "connection", "file"],
 )
 def test_children_are_spawned_beside_a_descriptor_that_jobs_read(
-    site: Project, port: int, wrap, value: str, finding: str
+    project: Project, port: int, wrap, value: str, finding: str
 ) -> None:
-    method, output = run_probe(site, wrap(f"global client; client = {value.format(port=port)}"))
+    method, output = run_probe(project, wrap(f"global client; client = {value.format(port=port)}"))
     assert method == "spawned"
     assert finding.format(port=port) in output and "sends Celery's worker_init again" in output
 
 
-def test_preload_forks_beside_a_pipe(site: Project) -> None:
-    assert run_probe(site, "pipe = os.pipe()", "--preload")[0] == "forked"
+def test_preload_forks_beside_a_pipe(project: Project) -> None:
+    assert run_probe(project, "pipe = os.pipe()", "--preload")[0] == "forked"
 
 
 @pytest.mark.compat
-def test_children_are_forked_beside_threads_logs_and_shared_memory(site: Project, port: int) -> None:
+def test_children_are_forked_beside_threads_logs_and_shared_memory(project: Project, port: int) -> None:
     source = f"""
         global counter
         from django.db import connection
@@ -97,11 +99,11 @@ def test_children_are_forked_beside_threads_logs_and_shared_memory(site: Project
             logging.handlers.SysLogHandler(("127.0.0.1", {port}), socktype=socket.SOCK_STREAM),
         ]
     """
-    method, output = run_probe(site, in_worker_init(source))
+    method, output = run_probe(project, in_worker_init(source))
     assert method == "forked" and "Traceback" not in output
 
 
-def test_children_are_forked_without_the_connection_that_sentry_has_used(site: Project, port: int) -> None:
+def test_children_are_forked_without_the_connection_that_sentry_has_used(project: Project, port: int) -> None:
     source = f"""
         import psutil, sentry_sdk
 
@@ -114,15 +116,16 @@ def test_children_are_forked_without_the_connection_that_sentry_has_used(site: P
         assert count_connections() == 1
         os.register_at_fork(after_in_child=lambda: print("Inherited:", count_connections()))
     """
-    method, output = run_probe(site, source)
+    method, output = run_probe(project, source)
     assert method == "forked" and "Inherited: 0" in output and "Inherited: 1" not in output
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(("extra", "method"), [("", "forked"), ("pipe = os.pipe()", "spawned")])
 def test_metrics_server_from_worker_init_serves_the_metrics_of_jobs(
-    site: Project, monkeypatch: pytest.MonkeyPatch, extra: str, method: str
+    project: Project, monkeypatch: pytest.MonkeyPatch, extra: str, method: str
 ) -> None:
-    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(site.folder))
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(project.folder))
     source = f"""
         from pathlib import Path
         from urllib.request import urlopen
@@ -149,14 +152,17 @@ def test_metrics_server_from_worker_init_serves_the_metrics_of_jobs(
         def scrape(**kwargs):
             print(urlopen(f"http://127.0.0.1:{{Path('port').read_text()}}").read().decode())
     """
-    result, output = run_probe(site, source)
+    result, output = run_probe(project, source)
     assert result == method and "orders_total 1.0" in output
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("module", "wrap"), [("settings", str), ("tasks", in_worker_init)], ids=["at import", "in worker_init"]
 )
-def test_spawned_children_start_although_the_project_opens_a_port(site: Project, module: str, wrap) -> None:
+def test_spawned_children_start_although_the_project_opens_a_port(
+    project: Project, module: str, wrap
+) -> None:
     source = """
         global pipe
         import os, pathlib, prometheus_client
@@ -168,7 +174,7 @@ def test_spawned_children_start_although_the_project_opens_a_port(site: Project,
         pipe = os.pipe()
         print("Set up the rest.")
     """
-    site.append(f"mysite/{module}.py", wrap(source))
-    method, output = run_probe(site, "")
+    project.append(f"mysite/{module}.py", wrap(source))
+    method, output = run_probe(project, "")
     assert method == "spawned" and "Traceback" not in output
     assert output.count("Set up the rest.") == 2

@@ -135,7 +135,6 @@ def test_children_send_email_as_their_parent_does(
     if preload == "--preload" and sys.platform != "linux":
         pytest.skip("--preload requires Linux")
     project.append("mysite/settings.py", 'ALLOWED_HOSTS = ["testserver"]')
-    project.manage("migrate", "django_pgqueue")
     project.shell(f"""
         import django.core.mail.backends.locmem, django.test.utils
         from django.core.management import execute_from_command_line
@@ -149,6 +148,7 @@ def test_children_send_email_as_their_parent_does(
     assert len(server.envelopes) == sent
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("server", ["EMAIL_BACKEND"], indirect=True)
 @pytest.mark.parametrize("backend", [SMTP, "backends.Subclass", "backends.Service"])
 def test_destination_of_the_project_is_never_used_in_a_test(
@@ -158,7 +158,6 @@ def test_destination_of_the_project_is_never_used_in_a_test(
     project.append(
         "mysite/settings.py", f'TASKS["default"]["OPTIONS"]["EMAIL_DELIVERY_BACKEND"] = "{backend}"'
     )
-    project.manage("migrate", "django_pgqueue")
     project.shell(f"""
         from unittest import mock
         from django.conf import settings

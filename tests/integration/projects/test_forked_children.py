@@ -74,7 +74,6 @@ def read_lines(file: Path) -> list[str]:
 @pytest.fixture
 def run(project: Project) -> Run:
     """Return a function that runs the source's `probe(number)` in `count` children, and returns their notes."""
-    project.manage("migrate", "django_pgqueue")
     project.append("mysite/__init__.py", "from .celery import app as celery_app\n")
     project.append("mysite/settings.py", SETTINGS + '    INSTALLED_APPS += ["mysite"]\n')
     project.append("mysite/management/commands/worker.py", CELERY_COMMAND)
@@ -292,7 +291,6 @@ def test_daemon_process_of_the_worker_outlives_its_children(run: Run, command: s
 
 @pytest.mark.parametrize("preload", ["--preload", pytest.param("--no-preload", marks=pytest.mark.nightly)])
 def test_children_that_exit_slowly_are_limited_to_one_for_each_slot(project: Project, preload: str) -> None:
-    project.manage("migrate", "django_pgqueue")
     project.append(
         "mysite/tasks.py",
         """

@@ -19,19 +19,20 @@ start_methods = pytest.mark.parametrize(
 )
 
 
-def run_jobs(site: Project, source: str, names: list[str], *flags: str) -> str:
+def run_jobs(project: Project, source: str, names: list[str], *flags: str) -> str:
     """Run these tasks of `source`, one at a time. Return how the children were started."""
-    site.append("mysite/tasks.py", START_METHOD_PROBE)
-    site.append("mysite/tasks.py", source)
-    insert_jobs(site, "probe", *names)
-    site.manage("runworker", "--batch", "-c1", *flags)
-    return site.sql("SELECT result FROM django_pgqueue_job ORDER BY id")[0][0]
+    project.append("mysite/tasks.py", START_METHOD_PROBE)
+    project.append("mysite/tasks.py", source)
+    insert_jobs(project, "probe", *names)
+    project.manage("runworker", "--batch", "-c1", *flags)
+    return project.sql("SELECT result FROM django_pgqueue_job ORDER BY id")[0][0]
 
 
+@pytest.mark.nightly_variants
 @start_methods
 @pytest.mark.parametrize("has_celery", [False, True])
 def test_lines_that_jobs_append_to_open_files_are_written(
-    site: Project, flags: list[str], method: str, has_celery: bool
+    project: Project, flags: list[str], method: str, has_celery: bool
 ) -> None:
     source = """
         import functools, gzip, sys
@@ -50,17 +51,20 @@ def test_lines_that_jobs_append_to_open_files_are_written(
                 print("order", file=file)
     """
     if has_celery:
-        add_celery(site)
-    assert run_jobs(site, source, ["record"] * 5, "--max-tasks-per-child=2", *flags) == method
+        add_celery(project)
+    assert run_jobs(project, source, ["record"] * 5, "--max-tasks-per-child=2", *flags) == method
     for name in ("text", "binary", "later"):
-        assert (site.folder / name).read_text().count("order\n") == 5
-    assert b"".join(gzip.decompress(each.read_bytes()) for each in site.folder.glob("*.gz")) == b"order\n" * 5
-    imports = [line for line in (site.folder / "text").read_text().splitlines() if line != "order"]
+        assert (project.folder / name).read_text().count("order\n") == 5
+    assert (
+        b"".join(gzip.decompress(each.read_bytes()) for each in project.folder.glob("*.gz")) == b"order\n" * 5
+    )
+    imports = [line for line in (project.folder / "text").read_text().splitlines() if line != "order"]
     assert len(imports) == len(set(imports)) > 0
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("flag", ["--pool=threads", "--no-preload"])
-def test_files_from_the_import_are_written_after_the_exit_handlers(site: Project, flag: str) -> None:
+def test_files_from_the_import_are_written_after_the_exit_handlers(project: Project, flag: str) -> None:
     source = """
         import atexit, gzip
 
@@ -74,15 +78,16 @@ def test_files_from_the_import_are_written_after_the_exit_handlers(site: Project
 
         atexit.register(lambda: [print("exit", file=file) for file in files])
     """
-    run_jobs(site, source, ["record"], flag)
-    assert (site.folder / "audit").read_text().startswith("order\nend\nexit\n")
-    assert gzip.decompress((site.folder / "audit.gz").read_bytes()).startswith(b"order\nend\nexit\n")
+    run_jobs(project, source, ["record"], flag)
+    assert (project.folder / "audit").read_text().startswith("order\nend\nexit\n")
+    assert gzip.decompress((project.folder / "audit.gz").read_bytes()).startswith(b"order\nend\nexit\n")
 
 
+@pytest.mark.nightly_variants
 @start_methods
 @pytest.mark.parametrize("last", ["time_out", "outlast_shutdown"])
 def test_lines_of_earlier_jobs_survive_the_interruption_of_a_later_one(
-    site: Project, flags: list[str], method: str, last: str
+    project: Project, flags: list[str], method: str, last: str
 ) -> None:
     source = """
         import signal, time
@@ -104,12 +109,13 @@ def test_lines_of_earlier_jobs_survive_the_interruption_of_a_later_one(
             os.kill(Worker.objects.get().pid, signal.SIGTERM)
             time.sleep(60)
     """
-    assert run_jobs(site, source, ["record", last], "--shutdown-timeout=1", *flags) == method
-    assert (site.folder / "audit").read_text() == "order\n"
+    assert run_jobs(project, source, ["record", last], "--shutdown-timeout=1", *flags) == method
+    assert (project.folder / "audit").read_text() == "order\n"
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("has_celery", [False, True])
-def test_generators_of_the_project_make_the_worker_spawn(site: Project, has_celery: bool) -> None:
+def test_generators_of_the_project_make_the_worker_spawn(project: Project, has_celery: bool) -> None:
     source = """
         import random, time
 
@@ -125,13 +131,15 @@ def test_generators_of_the_project_make_the_worker_spawn(site: Project, has_cele
             return [seeded.random() == build().random(), from_clock.random()]
     """
     if has_celery:
-        add_celery(site)
-    assert run_jobs(site, source, ["draw"] * 2, "--max-tasks-per-child=1") == "spawned"
-    first, second = (row[0] for row in site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'"))
+        add_celery(project)
+    assert run_jobs(project, source, ["draw"] * 2, "--max-tasks-per-child=1") == "spawned"
+    first, second = (
+        row[0] for row in project.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")
+    )
     assert first[0] and second[0] and first[1] != second[1]
 
 
-def test_forked_children_reseed_every_generator(site: Project) -> None:
+def test_forked_children_reseed_every_generator(project: Project) -> None:
     pytest.importorskip("numpy")
     source = """
         import random
@@ -148,12 +156,12 @@ def test_forked_children_reseed_every_generator(site: Project) -> None:
         def draw():
             return [each() for each in functions]
     """
-    assert run_jobs(site, source, ["draw"] * 3, "--max-tasks-per-child=1", "--preload") == "forked"
-    results = site.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")
+    assert run_jobs(project, source, ["draw"] * 3, "--max-tasks-per-child=1", "--preload") == "forked"
+    results = project.sql("SELECT result FROM django_pgqueue_job WHERE task ~ 'draw'")
     assert len({number for (numbers,) in results for number in numbers}) == 24
 
 
-def test_process_that_a_job_forks_leaves_the_files_of_the_job_alone(site: Project) -> None:
+def test_process_that_a_job_forks_leaves_the_files_of_the_job_alone(project: Project) -> None:
     source = """
         import atexit, gzip, multiprocessing
 
@@ -167,6 +175,6 @@ def test_process_that_a_job_forks_leaves_the_files_of_the_job_alone(site: Projec
                 process.start()
                 process.join()
     """
-    run_jobs(site, source, ["export"])
-    assert (site.folder / "orders").read_text() == "header\n"
-    assert gzip.decompress((site.folder / "orders.gz").read_bytes()) == b"header\n"
+    run_jobs(project, source, ["export"])
+    assert (project.folder / "orders").read_text() == "header\n"
+    assert gzip.decompress((project.folder / "orders.gz").read_bytes()) == b"header\n"

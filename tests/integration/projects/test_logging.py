@@ -6,7 +6,7 @@ import pytest
 
 from .project import Project
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("pool", ["threads", "processes"])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("pool", ["processes", "threads"])]
 
 TASKS = """
     import logging
@@ -53,10 +53,8 @@ def run_worker(project: Project, pool: str, logging: str) -> tuple[list[str], li
     project.append("mysite/settings.py", f"DEBUG = False\n{logging}")
     project.shell(
         f"""
-        from django.core.management import call_command
         from mysite import tasks
 
-        call_command("migrate", "django_pgqueue")
         for name in {NAMES}:
             getattr(tasks, name).enqueue()
         """
@@ -136,6 +134,7 @@ OWN_HANDLER = {
 }
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.compat
 @pytest.mark.parametrize(
     ("debug", "own_logger"), [(True, None), (False, None), (True, "shop"), (True, "django.tasks")]
@@ -151,10 +150,8 @@ def test_job_is_logged_once_unless_the_project_asks_for_djangos_records(
     project.append("mysite/tasks.py", "@task(max_attempts=1)\ndef fail_once():\n    raise LookupError\n")
     project.shell(
         """
-        from django.core.management import call_command
         from mysite import tasks
 
-        call_command("migrate", "django_pgqueue")
         tasks.succeed.enqueue()
         tasks.fail_once.enqueue()
         """

@@ -56,22 +56,23 @@ def open_closed_pipe() -> Iterator[IO[bytes]]:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "options",
     [["--no-preload", "--max-tasks-per-child=1"], ["--preload"], ["--pool=threads"]],
     ids=["spawned", "forked", "threads"],
 )
-def test_jobs_that_print_succeed_after_the_pipe_is_closed(site: Project, options: list[str]) -> None:
-    site.append("mysite/tasks.py", TASKS)
-    with site.start("runworker", "--concurrency=1", "-v2", *options) as worker:
+def test_jobs_that_print_succeed_after_the_pipe_is_closed(project: Project, options: list[str]) -> None:
+    project.append("mysite/tasks.py", TASKS)
+    with project.start("runworker", "--concurrency=1", "-v2", *options) as worker:
         try:
             assert "Worker" in worker.stdout.readline()
             worker.stdout.close()
-            site.append("mysite/settings.py", "print('Each spawned child prints this.', flush=True)")
-            site.shell("from mysite.tasks import talk; [talk.enqueue() for _ in range(3)]")
+            project.append("mysite/settings.py", "print('Each spawned child prints this.', flush=True)")
+            project.shell("from mysite.tasks import talk; [talk.enqueue() for _ in range(3)]")
             finished = "SELECT state FROM django_pgqueue_job WHERE task ~ 'talk' AND finished_at IS NOT NULL"
-            until(lambda: len(site.sql(finished)) == 3, "the jobs have finished")
-            assert site.sql(finished) == [("done",)] * 3
+            until(lambda: len(project.sql(finished)) == 3, "the jobs have finished")
+            assert project.sql(finished) == [("done",)] * 3
             worker.terminate()
             assert worker.wait(60) == 0
         finally:
@@ -119,6 +120,7 @@ def test_slow_reader_loses_nothing(flags: list[str]) -> None:
         assert [int(line) for line in process.stdout] == list(range(2000))
 
 
+@pytest.mark.nightly_variants
 @buffering
 @pytest.mark.parametrize("error", ["TimeoutError('late')", "OSError(errno.ETIMEDOUT, 'late')"])
 def test_alarm_interrupts_a_blocked_print(flags: list[str], error: str) -> None:

@@ -145,14 +145,13 @@ MIDDLEWARE = """
 
 @pytest.fixture
 def site(project: Project) -> Project:
-    """Return a migrated project with the tasks above."""
+    """Return a project with the tasks above."""
     project.append("mysite/notes.py", NOTES)
     project.append("mysite/tasks.py", TASKS)
     project.append(
         "mysite/settings.py", "DEBUG = False\nALLOWED_HOSTS = ['*']\nINSTALLED_APPS += ['audit']\n"
     )
     project.append("audit/__init__.py", "")
-    project.manage("migrate")
     return project
 
 
@@ -421,7 +420,6 @@ def test_worker_is_not_ready_while_no_child_can_start(site: Project) -> None:
 
 
 def test_spawned_child_of_another_version_takes_no_job(project: Project) -> None:
-    project.manage("migrate")
     project.shell("from mysite.tasks import succeed; succeed.enqueue()")
     manage = project.folder / "manage.py"  # Only the worker runs main().
     older = "def main():\n    import django_pgqueue; django_pgqueue.__version__ = '0.0.9'"

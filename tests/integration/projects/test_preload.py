@@ -10,6 +10,7 @@ from testproject.lab.waiting import until
 from .project import Project
 
 pytestmark = [
+    pytest.mark.startup,
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="--preload requires Linux"),
 ]
@@ -19,7 +20,6 @@ PRELOAD = ("runworker", "--pool", "processes", "--preload")
 
 def run_in_two_children(project: Project, source: str) -> tuple[list[Any], str]:
     """Run the source's task `probe` in a child and in its replacement. Return the results and the worker's output."""
-    project.manage("migrate", "django_pgqueue")
     project.append("mysite/tasks.py", source)
     project.sql(
         "INSERT INTO django_pgqueue_job (task) VALUES ('mysite.tasks.probe'), ('mysite.tasks.probe') RETURNING id"
@@ -189,7 +189,6 @@ def test_slow_start_of_the_worker_does_not_count_against_its_children(project: P
 
 
 def test_memory_total_counts_shared_pages_once(project: Project) -> None:
-    project.manage("migrate", "django_pgqueue")
     project.append("mysite/tasks.py", "model = b'x' * (300 << 20)\n")
     query = (
         "SELECT memory_mb, child_memory_mb FROM django_pgqueue_worker"

@@ -119,6 +119,12 @@ USE_EVERYTHING_ELSE = """
 """
 
 
+@pytest.fixture
+def project(tmp_path, scratch: str) -> Project:
+    """Return a new project with an empty database, because the migrations must work with its settings too."""
+    return Project(tmp_path, scratch)
+
+
 @pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", "processes"])
 @pytest.mark.parametrize("name", PROJECTS)
@@ -448,6 +454,7 @@ UNIQUE_KEY_CALLS = """
 """
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("library", ["django_tenants", "django_pgschemas"])
 def test_tenants_do_not_share_unique_keys(project: Project, library: str) -> None:
     if find_spec(library) is None:

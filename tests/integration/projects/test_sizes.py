@@ -58,20 +58,20 @@ TASKS = """
 
 
 @pytest.fixture
-def site(site: Project) -> Project:
-    site.append("mysite/tasks.py", TASKS)
-    return site
+def project(project: Project) -> Project:
+    project.append("mysite/tasks.py", TASKS)
+    return project
 
 
-def run(site: Project, source: str) -> None:
-    site.append("mysite/script.py", "from mysite.tasks import *\nlimit_memory()\n")
-    site.append("mysite/script.py", source)
-    site.shell("import mysite.script")
+def run(project: Project, source: str) -> None:
+    project.append("mysite/script.py", "from mysite.tasks import *\nlimit_memory()\n")
+    project.append("mysite/script.py", source)
+    project.shell("import mysite.script")
 
 
-def test_arguments_with_shared_references_are_refused(site: Project) -> None:
+def test_arguments_with_shared_references_are_refused(project: Project) -> None:
     run(
-        site,
+        project,
         """
         for value in VALUES:
             expect(InvalidPayload, take.enqueue, value)
@@ -85,18 +85,18 @@ def test_arguments_with_shared_references_are_refused(site: Project) -> None:
         expect(InvalidPayload, send, build_email(attachments=[("a.bin", bytes(500_000))] * 10_000))
         """,
     )
-    assert site.sql("SELECT id FROM django_pgqueue_job") == []
+    assert project.sql("SELECT id FROM django_pgqueue_job") == []
 
 
-def test_results_with_shared_references_fail_the_job(site: Project) -> None:
+def test_results_with_shared_references_fail_the_job(project: Project) -> None:
     run(
-        site,
+        project,
         """
         produce.enqueue_many((i, how) for i in (0, 1) for how in ("return", "complete", "once", "progress"))
         """,
     )
-    site.manage("runworker", "--batch", "--concurrency", "1")
-    failures = site.sql("SELECT exception_class FROM django_pgqueue_failure")
+    project.manage("runworker", "--batch", "--concurrency", "1")
+    failures = project.sql("SELECT exception_class FROM django_pgqueue_failure")
     assert failures == [("django_pgqueue.exceptions.InvalidPayload",)] * 8
 
 
@@ -109,15 +109,15 @@ def test_results_with_shared_references_fail_the_job(site: Project) -> None:
         "EmailBackend(using='default').send_messages, (EmailMessage() for _ in count())",
     ],
 )
-def test_endless_generator_is_refused(site: Project, call: str) -> None:
-    run(site, f"expect(InvalidTask, {call})")
-    assert site.sql("SELECT id FROM django_pgqueue_job") == []
+def test_endless_generator_is_refused(project: Project, call: str) -> None:
+    run(project, f"expect(InvalidTask, {call})")
+    assert project.sql("SELECT id FROM django_pgqueue_job") == []
 
 
-def test_pickled_celery_message_with_shared_references_is_sent(site: Project) -> None:
-    add_celery(site)
+def test_pickled_celery_message_with_shared_references_is_sent(project: Project) -> None:
+    add_celery(project)
     run(
-        site,
+        project,
         """
         from mysite import celery_app
 
@@ -127,4 +127,4 @@ def test_pickled_celery_message_with_shared_references_is_sent(site: Project) ->
         celery_app.send_task("mysite.other", [value], serializer="pickle")
         """,
     )
-    assert site.sql("SELECT length(payload::text) < 100000 FROM django_pgqueue_job") == [(True,)]
+    assert project.sql("SELECT length(payload::text) < 100000 FROM django_pgqueue_job") == [(True,)]

@@ -198,7 +198,6 @@ def prepare_project(project: Project) -> None:
     project.append("mysite/settings.py", SETTINGS)
     project.append("mysite/surroundings.py", SURROUNDINGS)
     project.append("mysite/tasks.py", NATIVE_TASKS)
-    project.manage("migrate", "django_pgqueue")
 
 
 def take_report(project: Project, name: str) -> Report:
@@ -230,6 +229,7 @@ def test_native_job_has_the_surroundings_of_a_command(project: Project) -> None:
         assert (receiver["URL"], receiver["rounded"]) == (command["URL"], command["rounded"]), flags
 
 
+@pytest.mark.nightly
 def test_celery_task_has_the_surroundings_of_celerys_worker(project: Project) -> None:
     project.append("mysite/celery.py", CELERY_APP)
     project.append("mysite/__init__.py", "from .celery import app as celery_app\n")

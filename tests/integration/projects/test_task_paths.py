@@ -53,6 +53,7 @@ def test_check_warns_about_tasks_that_workers_cannot_find(project: Project) -> N
     assert names == ["hidden", "send", "send_with_django"]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("installed", "expected"),
     [

@@ -39,30 +39,31 @@ TASKS = """
 """
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("task", ["time_out", "atime_out", "get_cancelled"])
-def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(site: Project, task: str) -> None:
-    site.append("mysite/tasks.py", TASKS)
-    insert_jobs(site, "succeed", task)
-    output = site.manage("runworker", "--batch", "-c1")
+def test_spans_of_a_stopped_job_and_of_earlier_jobs_are_exported(project: Project, task: str) -> None:
+    project.append("mysite/tasks.py", TASKS)
+    insert_jobs(project, "succeed", task)
+    output = project.manage("runworker", "--batch", "-c1")
 
     spans = re.findall(r"Exported .*mysite\.tasks\.(\w+)", output)
     assert spans == ["succeed", task]
 
 
-def test_flush_that_hangs_costs_neither_the_stored_error_nor_another_flush(site: Project) -> None:
-    site.append("mysite/tasks.py", TASKS)
-    site.append("mysite/tasks.py", "import sentry_sdk\nsentry_sdk.flush = threading.Event().wait\n")
-    site.append("mysite/settings.py", "TASKS['default'].setdefault('OPTIONS', {})['STORE_LOGS'] = True\n")
-    insert_jobs(site, "time_out")
+def test_flush_that_hangs_costs_neither_the_stored_error_nor_another_flush(project: Project) -> None:
+    project.append("mysite/tasks.py", TASKS)
+    project.append("mysite/tasks.py", "import sentry_sdk\nsentry_sdk.flush = threading.Event().wait\n")
+    project.append("mysite/settings.py", "TASKS['default'].setdefault('OPTIONS', {})['STORE_LOGS'] = True\n")
+    insert_jobs(project, "time_out")
 
-    assert "Exported" in site.manage("runworker", "--batch", "-c1")
-    ((traceback, log),) = site.sql("SELECT traceback, log FROM django_pgqueue_failure")
+    assert "Exported" in project.manage("runworker", "--batch", "-c1")
+    ((traceback, log),) = project.sql("SELECT traceback, log FROM django_pgqueue_failure")
     assert "time.sleep(60)" in traceback and "Halfway there." in log
 
 
-def test_flush_is_skipped_if_the_task_has_held_the_gil_for_much_of_its_grace_period(site: Project) -> None:
-    site.append("mysite/tasks.py", TASKS)
-    site.append(
+def test_flush_is_skipped_if_the_task_has_held_the_gil_for_much_of_its_grace_period(project: Project) -> None:
+    project.append("mysite/tasks.py", TASKS)
+    project.append(
         "mysite/tasks.py",
         """
         from django_pgqueue.worker.pools import child
@@ -76,7 +77,7 @@ def test_flush_is_skipped_if_the_task_has_held_the_gil_for_much_of_its_grace_per
                 time.sleep(0.05)
         """,
     )
-    insert_jobs(site, "hold_gil")
+    insert_jobs(project, "hold_gil")
 
-    assert "Exported" not in site.manage("runworker", "--batch", "-c1")
-    assert "in hold_gil" in site.sql("SELECT traceback FROM django_pgqueue_failure")[0][0]
+    assert "Exported" not in project.manage("runworker", "--batch", "-c1")
+    assert "in hold_gil" in project.sql("SELECT traceback FROM django_pgqueue_failure")[0][0]
