@@ -1,8 +1,10 @@
 """Tests that the health check and a job's explanation say when a rate limit's jobs find no free slot."""
 
 from datetime import timedelta
+from importlib import import_module
 
 import pytest
+import time_machine
 from django.db.models.functions import Now
 from django.utils import timezone
 
@@ -15,6 +17,14 @@ from tests.support.jobs import new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SECOND, HOUR = timedelta(seconds=1), timedelta(hours=1)
+
+
+@pytest.fixture
+def stopped_clock():
+    """Keep the jobs' ages, which a test sets to seconds or less, from growing while it runs."""
+    import_module("django_pgqueue.testing.frozen_time")  # Makes the queue's SQL follow the mocked clock.
+    with time_machine.travel(timezone.now(), tick=False):
+        yield
 
 
 def test_health_and_explanation_say_that_no_slot_is_free() -> None:
@@ -36,6 +46,7 @@ def test_rate_that_is_being_used_is_no_problem(case) -> None:
 
 
 @pytest.mark.parametrize(("starts", "kinds"), [(280, []), (100, ["unused_rate"])])
+@pytest.mark.usefixtures("stopped_clock")
 def test_short_delay_is_reported_only_if_most_starts_were_lost(starts: int, kinds: list[str]) -> None:
     new_jobs(starts, queue="q", state="done", limit_key="mail")
     Job.objects.update(last_attempted_at=Now() - 10 * SECOND)
@@ -51,11 +62,13 @@ def test_short_delay_is_not_reported_among_many_other_jobs() -> None:
     assert problem_kinds() == []
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("delivered", "delay", "pause", "kinds"),
     [(2.3, 0.35, 0, ["unused_rate"]), (14, 2, 0, []), (14, 0.35, 2, [])],
 )
 @pytest.mark.parametrize("burst", [1, 4, 10])
+@pytest.mark.usefixtures("stopped_clock")
 def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay, pause, kinds, burst) -> None:
     for _ in range(12):
         new_jobs(1, queue="q", state="done", limit_key="mail")
@@ -71,6 +84,7 @@ def test_starts_among_many_other_jobs_are_judged_by_their_gaps(delivered, delay,
 
 
 @pytest.mark.parametrize(("interval", "kinds"), [(0.35, ["unused_rate"]), (0.05, [])])
+@pytest.mark.usefixtures("stopped_clock")
 def test_starts_in_bursts_are_judged_by_the_gaps_between_the_bursts(interval, kinds) -> None:
     for _ in range(4):
         new_jobs(5, queue="q", state="done", limit_key="mail")
