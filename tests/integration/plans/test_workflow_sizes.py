@@ -45,7 +45,7 @@ def nothing() -> None:
 STEP = nothing.s()
 
 
-@pytest.fixture(params=["pooler", "direct"], autouse=True)
+@pytest.fixture(params=["direct", pytest.param("pooler", marks=pytest.mark.nightly)], autouse=True)
 def _session(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Plan as a worker does behind a pooler, where it changes no settings, or on a direct connection."""
     if "WORKFLOW_SIZE" not in os.environ:
@@ -157,6 +157,8 @@ def finish_middle_last(size: int) -> int:
 
 
 def finish_behind_cancelled_step(size: int) -> int:
+    # The IDs seed the random choice in `policies.run_anyway`, so they must not depend on the earlier tests.
+    execute(f"SELECT setval(pg_get_serial_sequence('django_pgqueue_job', 'id'), {size * 10_000})")
     first_id, *_, last_id = group([STEP] * size).then(STEP).then(STEP, run_anyway=True).enqueue().ids
     execute(f"ANALYZE {TABLES}")
     rows = count_read_rows(lambda: operations.cancel(first_id)) + finish_jobs(
