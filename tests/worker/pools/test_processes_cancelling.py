@@ -31,6 +31,7 @@ def wait_until_replaced(harness: ProcessHarness, pid: int) -> None:
     harness.wait_state(harness.enqueue("noop"), "done")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("task", "activity"),
     [
@@ -47,10 +48,11 @@ def wait_until_replaced(harness: ProcessHarness, pid: int) -> None:
 def test_cancelled_job_cleans_up_before_its_processes_are_killed(
     harness: ProcessHarness, task: str, activity: str
 ) -> None:
+    now = harness.sql("SELECT now()")[0]["now"]  # An earlier test's query may still sleep.
     job, started = start_job(harness, task, activity)
     if activity in ("query", "transaction"):
-        is_sleeping = "wait_event = 'PgSleep' AND datname = current_database()"
-        harness.wait(lambda: harness.count("pg_stat_activity", is_sleeping) == 1, "the query is running")
+        is_sleeping = "wait_event = 'PgSleep' AND datname = current_database() AND query_start > %s"
+        harness.wait(lambda: harness.count("pg_stat_activity", is_sleeping, now) == 1, "the query is running")
     operations.cancel(job)
 
     harness.wait_state(job, "cancelled")
@@ -61,6 +63,7 @@ def test_cancelled_job_cleans_up_before_its_processes_are_killed(
     wait_until_replaced(harness, started["pid"])
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize(
     ("reaction", "error"), [("return", JOB_CANCELLED), ("crash", "django_pgqueue.exceptions.JobCrashed")]
@@ -77,6 +80,7 @@ def test_last_attempt_is_cancelled_whatever_its_task_does_next(
     wait_until_replaced(harness, started["pid"])
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize("is_forced", [False, True])
 def test_cleanup_ends_with_its_grace_period_or_a_forced_cancellation(
@@ -104,6 +108,7 @@ def test_forced_cancellation_allows_no_cleanup(harness: ProcessHarness) -> None:
     assert get_effects(harness, job) == []
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize("block", ["fence", "complete"])
 def test_cancellation_waits_for_a_commit_and_leaves_a_completed_job_alone(
@@ -153,6 +158,7 @@ def test_function_is_not_called_if_the_job_is_cancelled_in_its_middleware(harnes
     assert (harness.failures(job), harness.notes("called")) == ([(1, "cancelled", JOB_CANCELLED)], [])
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 @pytest.mark.parametrize("task", ["refund_finally", "arefund_finally"])
@@ -171,6 +177,7 @@ def test_only_an_error_in_the_cleanup_is_logged(harness: ProcessHarness, pool: s
     assert "LookupError: the refund has failed" in worker.output
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_command_cancels_a_job_between_its_fenced_blocks(harness: ProcessHarness, pool: str) -> None:
@@ -181,6 +188,7 @@ def test_command_cancels_a_job_between_its_fenced_blocks(harness: ProcessHarness
     harness.wait_state(job, "cancelled")
 
 
+@pytest.mark.nightly_variants
 @slow
 @pytest.mark.parametrize("max_attempts", [1, 2])
 def test_error_is_logged_once_if_the_task_never_notices_its_cancellation(
