@@ -15,10 +15,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from testproject import embedded
+from tests.project.nightly.windows_python import CHANNEL, PYTHON
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 1200
-PYTHON = "3.15"
 # pip evaluates environment markers for this machine, so it would omit colorama and tzdata.
 REQUIREMENTS = "aiosmtpd colorama pytest-django pytest-timeout tzdata"
 MIGRATE = "-m django migrate -v0 --settings tests.windows.settings"
@@ -40,8 +40,8 @@ def main() -> None:
 
 def install_python(prefix: Path) -> Path:
     """Install CPython for Windows, this package and the tests' requirements. Return the path of python.exe."""
-    create = f"micromamba create -q -y --platform win-64 -c conda-forge --override-channels python={PYTHON}"
-    subprocess.run([*create.split(), "--prefix", prefix], check=True)
+    create = ["micromamba", "create", "-q", "-y", *CHANNEL, f"python={PYTHON}"]
+    subprocess.run([*create, "--prefix", prefix], check=True)
     target = f"--platform win_amd64 --python-version {PYTHON} --ignore-requires-python --only-binary :all:"
     install = f"-m pip install -q {target} {REQUIREMENTS}"
     package = f"{ROOT}[binary,celery,metrics,otel]"
