@@ -142,6 +142,7 @@ def test_result_keeps_layout(producer):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_worker_saves_layout_of_result(harness, pool):
     ids = [harness.enqueue(each.module_path) for each in PRODUCERS]

@@ -47,6 +47,7 @@ def echo(value: object) -> object:
     return value
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("producer", [return_text, areturn_text, complete_with_text, save_text_once])
 @pytest.mark.parametrize(("option", "limit"), [(None, 16 * MIB), (2 * MIB, 2 * MIB), (1024, MIB)])
 def test_option_limits_results_but_not_below_one_mib(

@@ -83,6 +83,7 @@ def test_cancellation_of_running_job_is_the_outcome_of_its_attempt(reword: Rewor
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("max_attempts", [1, 2], ids=["last attempt", "reclaimed"])
 def test_history_shows_when_lease_expired(reword: Reword, max_attempts: int) -> None:
     job_id = int(succeed.using(max_attempts=max_attempts).enqueue().id)

@@ -43,6 +43,7 @@ def test_changelist_query_count_is_constant(name: str, superuser_client: Client,
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "url",
     [

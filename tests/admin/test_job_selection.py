@@ -231,6 +231,7 @@ def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("query", "limit"),
     [

@@ -60,6 +60,7 @@ def test_command_keeps_the_filters(state: str, superuser_client: Client, make_jo
     assert run_shown_command(page) == [job.pk] and BROADER not in page.text
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("query", [{}, {"q": "a=1 word"}, {"queue": "a,b"}, {"before": 2**62}])
 def test_command_lists_more_than_the_newest_matches_and_admits_omitted_filters(
     query: dict[str, Any], superuser_client: Client

@@ -109,6 +109,7 @@ def iter_limit_pages(client: Client) -> Iterator[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db(transaction=True)  # The status commands query from another thread.
 @pytest.mark.parametrize("is_importable", [True, False])
 @pytest.mark.parametrize("case", ENQUEUERS)

@@ -23,6 +23,7 @@ from tests.support.commands import run_jobs_command
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("has_finished", [False, True])
 @pytest.mark.parametrize("form", ["python", "command", "select all", "ticked rows"])
 def test_deleting_a_workflow_deletes_its_settling_job(

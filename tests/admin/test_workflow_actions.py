@@ -72,6 +72,7 @@ def select_all(client: Client, action: str, query: str = "") -> Any:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("query", ["queue=default", "age=over-24h", "q=tenant%3D4"])
 def test_bulk_cancellation_in_the_admin_undoes_every_workflow(superuser_client: Client, query: str) -> None:
     enqueue_half_finished(40)
@@ -84,6 +85,7 @@ def test_bulk_cancellation_in_the_admin_undoes_every_workflow(superuser_client: 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("option", ["--queue-name=default", "--older-than=1d", "--where=tenant=4"])
 def test_bulk_cancellation_by_the_command_undoes_every_workflow(option: str) -> None:
     enqueue_half_finished(40)
@@ -211,6 +213,7 @@ def test_workflow_of_thousands_of_jobs_is_cancelled_and_retried_with_the_confirm
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("action", "state", "result"),
     [

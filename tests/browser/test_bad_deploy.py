@@ -93,6 +93,7 @@ def bad_deploy(harness: ProcessHarness, settings: Any, monkeypatch: pytest.Monke
     harness.wait(Worker.objects.filter(child_memory_mb__gte=400, running=5).exists, harness.logs)
 
 
+@pytest.mark.nightly
 def test_each_question_is_answered_within_three_clicks(bad_deploy: None, checker: PageChecker) -> None:
     operator = Operator(checker)
     for question in (

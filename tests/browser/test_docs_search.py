@@ -42,6 +42,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("term", EXPECTED_PAGES)
 def test_docs_search_ranks_expected_guide_in_top_three_results(
     browser: Browser, site: Path, term: str

@@ -22,6 +22,7 @@ def click(checker: PageChecker, name: str, role: str = "button") -> None:
         checker.page.get_by_role(role, name=name, exact=True).click()
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_own_pause", [True, False])
 def test_saving_after_back_keeps_a_pause(checker: PageChecker, is_own_pause: bool) -> None:
     checker.open(f"{QUEUES}default/change/")

@@ -70,6 +70,7 @@ def test_confirmation_pages_pass_accessibility_and_csp_checks(
     assert not checker.problems, "\n".join(checker.problems)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("url", ["", "job/{}/change/"], ids=["overview", "failed job"])
 def test_overview_and_failed_job_pass_accessibility_and_csp_checks(
     url: str, sample_incident: Incident, checker: PageChecker

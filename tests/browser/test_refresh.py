@@ -67,6 +67,7 @@ def check_position_is_kept(page: Page, element: Locator) -> None:
         assert get_top(element) == pytest.approx(top, abs=1)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("width", [390, 1280])
 def test_scrolled_text_stays_in_place(sample_incident: Incident, checker: PageChecker, width: int) -> None:
     checker.page.set_viewport_size({"width": width, "height": 400})
@@ -77,6 +78,7 @@ def test_scrolled_text_stays_in_place(sample_incident: Incident, checker: PageCh
     assert checker.problems == []
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("selector", ["#pgqueue-workers >> xpath=../.. >> a", ".pgqueue-chart summary"])
 def test_focus_stays_on_its_element_and_in_place(
     sample_incident: Incident, checker: PageChecker, selector: str

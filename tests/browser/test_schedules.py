@@ -15,6 +15,7 @@ from .checker import PageChecker
 pytestmark = pytest.mark.browser
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("language", ["en", "de"])
 def test_schedule_list_is_not_clipped_at_1440_pixels(
     checker: PageChecker, settings: Any, language: str
@@ -45,6 +46,7 @@ def test_manual_run_appears_in_recent_runs(checker: PageChecker) -> None:
     assert not checker.problems, "\n".join(checker.problems)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("language", ["en", "de"])
 def test_recent_runs_are_not_clipped_on_a_phone(checker: PageChecker, settings: Any, language: str) -> None:
     settings.LANGUAGE_CODE = language

@@ -37,6 +37,7 @@ def pass_minute(checker: PageChecker, monkeypatch: pytest.MonkeyPatch) -> Callab
     return pass_minute
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("width", [390, 1280])
 @pytest.mark.parametrize("tables", ["closed", "open", "selected"])
 def test_page_does_not_scroll_at_a_change_of_minute(

@@ -31,6 +31,7 @@ def long_names(sample_incident: Incident) -> None:
     Failure.objects.update(exception_class="billing." + "Unavailable" * 6)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("language", ["en", "de"])
 def test_no_table_is_clipped_at_1280_pixels(
     long_names: None, checker: PageChecker, settings: Any, language: str
@@ -44,6 +45,7 @@ def test_no_table_is_clipped_at_1280_pixels(
     assert not any(clipped.values()), clipped
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("language", ["en", "he"])
 def test_scrolled_tables_keep_their_names_on_a_phone(
     long_names: None, checker: PageChecker, settings: Any, language: str

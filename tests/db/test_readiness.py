@@ -38,6 +38,7 @@ EXPECTED_GRANTS = {
 }
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("privilege", EXPECTED_GRANTS)
 @pytest.mark.slow
 def test_missing_privilege_exits_worker_and_prints_grant(

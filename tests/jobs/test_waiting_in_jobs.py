@@ -30,7 +30,8 @@ def test_immediate_backend_refuses_to_wait_without_a_timeout(task, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_worker_refuses_to_wait_without_a_timeout(harness, pool):
     other = str(harness.enqueue("noop"))
     refused = [harness.enqueue(task.name, other, None) for task in TASKS]

@@ -161,6 +161,7 @@ def build_fields(kind: str) -> dict[str, Any]:
     }[kind]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("name", SUCCESS_REPLIES)
 @pytest.mark.parametrize(
     "kind",

@@ -109,6 +109,7 @@ def template(api: Any, configure: Any) -> None:
     AnymailMessage(from_email="shop@example.com", to=[ADA, BOB], bcc=[EVE], template_id="welcome").send()
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("status", ["ACCOUNT_THROTTLED", "TRANSIENT_FAILURE", "ACCOUNT_DAILY_QUOTA_EXCEEDED"])
 @pytest.mark.parametrize("other", [None, "SUCCESS", "TRANSIENT_FAILURE", "MESSAGE_REJECTED"])
 def test_template_that_ses_defers_is_retried(api: Any, template: None, status: str, other: Any) -> None:

@@ -44,6 +44,7 @@ def get_subjects(server: MailServer) -> list[str]:
 @pytest.mark.usefixtures("archiving")
 @pytest.mark.parametrize("to", [[ADA], [ARCHIVE], [ADA, "Archive <ARCHIVE@example.com>"]])
 class TestArchiveCopy:
+    @pytest.mark.nightly_variants
     @pytest.mark.parametrize(
         ("replies", "subjects"),
         [

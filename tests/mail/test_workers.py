@@ -74,7 +74,8 @@ def test_password_reset_survives_an_outage_and_a_temporary_error(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_killed_workers_send_at_most_two_copies(
     harness: ProcessHarness, server: MailServer, pool: str
 ) -> None:
@@ -92,7 +93,8 @@ def test_killed_workers_send_at_most_two_copies(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", ["--pool threads", "--preload", "--no-preload"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("flags", ["--preload", "--no-preload", "--pool threads"])
 def test_slots_keep_their_connections_and_quit_at_shutdown(
     harness: ProcessHarness, server: MailServer, flags: str
 ) -> None:
@@ -113,9 +115,10 @@ def test_slots_keep_their_connections_and_quit_at_shutdown(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("pool", "backend"),
-    [("threads", SMTP), ("processes", SMTP), ("processes", "tests.mail.backends.ClosingBackend")],
+    [("processes", SMTP), ("threads", SMTP), ("processes", "tests.mail.backends.ClosingBackend")],
 )
 def test_shutdown_during_a_slow_quit_sends_no_second_copy(
     harness: ProcessHarness, server: MailServer, pool: str, backend: str
@@ -134,6 +137,7 @@ def test_shutdown_during_a_slow_quit_sends_no_second_copy(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("backend", [SMTP, "tests.mail.backends.OpaqueBackend"])
 @pytest.mark.parametrize("generation", [0, 1], ids=["first claim", "later claim"])
 def test_emails_hold_no_pooled_connection_while_they_wait(

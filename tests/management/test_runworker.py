@@ -86,7 +86,8 @@ def test_running_batch_worker_inside_transaction_raises_helpful_error() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_thread_started_by_job_does_not_block_exit(harness: ProcessHarness, pool: str) -> None:
     job = harness.enqueue("tests.worker.tasks.leave_a_thread")
     worker = harness.worker("--pool", pool, wait=False)

@@ -40,6 +40,7 @@ def test_locked_job_undoes_only_its_batch_and_a_second_run_continues(monkeypatch
     assert [get_workflow(ids[0]).counts.total() for ids in (first, second)] == [3, 3]
 
 
+@pytest.mark.nightly
 def test_statement_that_holds_locks_reads_no_other_jobs() -> None:
     insert_finished_jobs("done", DAY, 20_000)
     enqueue_without_id(chain(add.s(1), add.s(1)))

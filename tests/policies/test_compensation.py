@@ -216,6 +216,7 @@ def test_unsuitable_step_is_refused_before_any_query(django_assert_num_queries) 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_random_growing_graphs_are_undone_last_and_only_after_a_failure(run) -> None:  # noqa: F811
     outcomes = set()
     for seed in range(25):

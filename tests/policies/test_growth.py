@@ -261,6 +261,7 @@ def test_cancel_waits_for_a_job_that_is_inserting_its_steps() -> None:
     assert get_workflow(workflow.id).counts == {"done": 1, "cancelled": 2}
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("batch_size", [1, 1000])
 @pytest.mark.parametrize("run_anyway", [False, True])
 @pytest.mark.parametrize(("first", "expected"), [(crawl.s("r"), [15, None]), (returns.s(), [0, 2])])

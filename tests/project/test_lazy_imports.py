@@ -29,6 +29,7 @@ with freezegun.freeze_time():
     assert run_python(SET_UP_WITHOUT_ADMIN + code) == "False"
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("name", ["asend_answer", "testing.arun_jobs"])
 def test_patch_of_an_unused_async_function_can_be_awaited(name: str) -> None:
     code = f"""

@@ -361,6 +361,7 @@ def run_python(code: str, folder: Path, **settings: object) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "more",
     ["", "from django_pgqueue.backend import PgQueueBackend"],

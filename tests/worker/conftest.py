@@ -11,7 +11,7 @@ from tests.support.harness import ProcessHarness, Worker
 from tests.worker.subprocesses import StartWorker
 
 
-@pytest.fixture(params=["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.fixture(params=[pytest.param("processes", marks=pytest.mark.slow), "threads"])
 def pool(request: pytest.FixtureRequest) -> str:
     """Return the pool under test: the same behaviour is expected of both."""
     return request.param

@@ -103,6 +103,7 @@ def run_to_end(harness: ProcessHarness, runner: str, jobs: list[int], *, cancel:
     assert worker.wait() == 0
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("kind", "runner", "delivery"),
     [pytest.param(*case, marks=() if "run_jobs" in case else pytest.mark.slow) for case in DELIVERIES],

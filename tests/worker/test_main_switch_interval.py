@@ -12,6 +12,7 @@ from tests.worker.tasks import get_switch_interval
 pytestmark = pytest.mark.threads
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("flags", "faults", "seconds"),
     [

@@ -31,6 +31,7 @@ def test_signals_are_sent_for_jobs_finishing_during_shutdown(
     assert {note["pid"] == worker.pid for note in received} == {pool == "threads"}
 
 
+@pytest.mark.nightly_variants
 def test_task_finished_is_sent_before_next_job_finishes(harness: ProcessHarness, start: StartWorker) -> None:
     """The next job may run for hours and be released at shutdown, which would lose a delayed signal."""
     worker = start(

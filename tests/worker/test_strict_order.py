@@ -111,7 +111,8 @@ def test_later_queues_wait_briefly_for_a_locked_queue_that_has_jobs(claimer, mon
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_worker_runs_its_queues_in_order(harness: ProcessHarness, pool: str) -> None:
     for queue, priority in (("bulk", 100), ("normal", 50), ("urgent", 0)):
         for _ in range(15):

@@ -21,7 +21,8 @@ TIMEOUT_FAILURES = [(1, "timeout", "django_pgqueue.exceptions.JobTimeout")]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", [pytest.param("processes", marks=pytest.mark.slow), "threads"])
 def test_timed_out_job_can_write_to_database_while_cleaning_up(harness: ProcessHarness, pool: str) -> None:
     cases = [
         ("clean_up", "python" if pool == "threads" else "system call"),
@@ -74,6 +75,7 @@ def test_soft_timeout_raises_its_own_error_which_the_task_may_survive(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_timeout_is_not_swallowed_by_a_template_or_a_fenced_block(harness: ProcessHarness, pool: str) -> None:
     names = ("send_reminder", "reach_end_of_fence_after_timeout")
     jobs = [harness.enqueue(f"{TASKS}.{name}", max_attempts=1) for name in names]
@@ -85,6 +87,7 @@ def test_timeout_is_not_swallowed_by_a_template_or_a_fenced_block(harness: Proce
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_task_that_returns_late_is_done_only_in_a_thread_and_unless_transactional(
     harness: ProcessHarness, pool: str
 ) -> None:
@@ -108,8 +111,9 @@ def build_payload(*, timeout: float) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
-    ("pool", "name"), [("threads", "charge_late"), ("threads", "acharge_late"), ("processes", "acharge_late")]
+    ("pool", "name"), [("processes", "acharge_late"), ("threads", "charge_late"), ("threads", "acharge_late")]
 )
 def test_side_effect_that_returns_late_is_saved_before_the_timeout_is_raised(
     harness: ProcessHarness, pool: str, name: str
@@ -130,6 +134,7 @@ def test_side_effect_that_returns_late_is_saved_before_the_timeout_is_raised(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.compat
 def test_error_and_log_show_where_the_task_was_at_its_timeout(harness: ProcessHarness, pool: str) -> None:
     cases = [("download_and_query",), ("download_past_grace_period",)]
@@ -151,6 +156,7 @@ def test_error_and_log_show_where_the_task_was_at_its_timeout(harness: ProcessHa
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 def test_retry_rule_for_exception_applies_to_a_timeout(harness: ProcessHarness, pool: str) -> None:
     names = ("never_retry", "never_retry_without_grace", "have_no_backoff_without_grace")
     jobs = [harness.enqueue(f"{TASKS}.{name}", max_attempts=5) for name in names]
@@ -182,6 +188,7 @@ def has_exited(pid: int) -> bool:
         return True
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "cause",
     [
@@ -223,6 +230,7 @@ def test_subprocesses_are_killed_when_their_job_is_stopped(harness: ProcessHarne
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.skipif(sys.platform != "linux", reason="Needs sigtimedwait()")
 @pytest.mark.parametrize(
     "place",

@@ -87,6 +87,7 @@ def test_pool_size_does_not_limit_tasks_without_queries(new_site, key: str) -> N
     assert [site.wait_for_result(each) for each in site.run("ids")] == [("SUCCESS", 1)] * 6
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_first_query_replaces_a_connection_that_was_lost_after_the_revocation_lookup(
     new_site, key: str, pool: str
@@ -114,6 +115,7 @@ IMPATIENT = """
 """
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_task_is_postponed_if_its_revocation_lookup_hangs(new_site, key: str, pool: str) -> None:
     site = new_site(IMPATIENT)

@@ -13,6 +13,7 @@ MANY = 66_000
 SERVER_SIDE_BINDING = "DATABASES['default']['OPTIONS']['server_side_binding'] = True"
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(("days", "pool"), [(30, "processes"), (365, "processes"), (365, "threads")])
 def test_task_completes_under_a_very_long_lease(
     new_site: Callable[..., Site], key: str, days: int, pool: str

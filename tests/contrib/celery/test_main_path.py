@@ -10,6 +10,7 @@ from .harness import ClientError, Site
 pytestmark = pytest.mark.django_db
 
 
+@pytest.mark.nightly_variants
 def test_task_runs_as_a_job_and_stores_its_result(each_site: Site) -> None:
     celery_id = each_site.run("add.delay(1, 2).id")
 

@@ -180,6 +180,7 @@ def test_page_of_a_retried_job_shows_the_error_and_links_the_retry(site: Site, k
     assert f"{JOBS}{first.id}/change/" in get_page(site, f"{JOBS}{second.id}/change/")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("page", ["job/", "failure/", "queue/", "worker/", ""])
 def test_admin_lists_work_with_celerys_jobs(site: Site, key: str, page: str) -> None:
     site.call("fail.delay()")
@@ -215,8 +216,9 @@ def test_operator_cannot_retry_a_member_of_a_chord(site: Site, key: str, member:
     assert not accepted and "chord" in message and "Send the workflow again" in message
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.compat
-@pytest.mark.parametrize(("backend", "pool"), [("file://{}", "threads"), ("django-db", "processes")])
+@pytest.mark.parametrize(("backend", "pool"), [("django-db", "processes"), ("file://{}", "threads")])
 def test_operator_cannot_repeat_a_done_step_whose_chain_leads_to_a_chord(
     new_site: Callable[..., Site], tmp_path: Path, backend: str, pool: str
 ) -> None:

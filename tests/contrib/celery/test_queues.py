@@ -50,6 +50,7 @@ def test_plain_worker_skips_the_queues_that_celerys_worker_skips(new_site: NewSi
     assert health.wait() != 0 and "Queue gpu: unserved" in health.output, health.output
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("flags", "settings", "state"),
     [

@@ -11,6 +11,7 @@ from .harness import Site
 pytestmark = [pytest.mark.slow, pytest.mark.compat]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("backend", ["file://{}", "django-db"])
 def test_step_before_a_chord_gives_new_results_or_cannot_be_retried(
     new_site: Callable[..., Site], tmp_path: Path, backend: str

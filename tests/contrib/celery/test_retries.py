@@ -142,6 +142,7 @@ def test_job_is_shown_as_retried_with_celerys_attempt_number(site: Site, key: st
     assert ">retried</span>" in page and "pgqueue-done" not in page and "Done" not in page
 
 
+@pytest.mark.nightly_variants
 def test_operator_cannot_retry_while_celerys_retry_waits(each_site: Site, key: str) -> None:
     site = each_site
     site.run(CLIENT_SETUP)

@@ -30,6 +30,7 @@ def count_charges_and_keys(site: Site, key: str) -> tuple[int, int]:
     return site.events(key).count("charged"), len({note["idempotency_key"] for note in starts})
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.compat
 @pytest.mark.parametrize("basket", ["None", "Basket('tea', float('nan'))"])
 def test_autoretry_keeps_the_key_and_values_over_several_retries(shop: Site, key: str, basket: str) -> None:
@@ -37,6 +38,7 @@ def test_autoretry_keeps_the_key_and_values_over_several_retries(shop: Site, key
     assert count_charges_and_keys(shop, key) == (1, 1)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("how", ["plain", "unraised", "keywords", "on_failure"])
 def test_retry_with_unchanged_arguments_keeps_the_key_and_values(shop: Site, key: str, how: str) -> None:
     shop.run("manual.delay(key, how, [1, 2]).id", key=key, how=how)

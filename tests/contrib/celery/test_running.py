@@ -380,6 +380,7 @@ def test_task_can_retry_after_its_soft_time_limit(site: Site) -> None:
     assert site.call("retry_after_soft_limit.delay()") == ("SUCCESS", 1)
 
 
+@pytest.mark.nightly_variants
 def test_hard_time_limit_fails_the_task_and_tells_celery(each_site: Site, key: str) -> None:
     result = each_site.call(
         "hard_limited.apply_async([key], task_id=key, link_error=record_error.s(key))", key=key
@@ -393,6 +394,7 @@ def test_hard_time_limit_fails_the_task_and_tells_celery(each_site: Site, key: s
     assert [counts[name] for name in ("started", "error callback", "on_failure", "task_failure")] == [1] * 4
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("task", "options", "has_soft_limit"),
     [

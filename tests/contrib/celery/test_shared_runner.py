@@ -10,6 +10,7 @@ from .harness import Site
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_job_in_a_shared_runner_gets_its_own_context_or_an_error(
     new_site: Callable[..., Site], pool: str

@@ -22,6 +22,7 @@ def assert_only_second_generation_commits(harness: ProcessHarness, job: int) -> 
     assert get_written_numbers(harness, job) == [2]
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
     harness: ProcessHarness, pool: str
@@ -36,6 +37,7 @@ def test_failed_blocks_of_200_coroutines_undo_only_their_own_writes(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, pool: str) -> None:
     stalls = ("in a query", "until cancelled", "at a gate")
@@ -54,6 +56,7 @@ def test_completion_does_not_commit_after_the_timeout(harness: ProcessHarness, p
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pools
 def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarness, pool: str) -> None:
     jobs = [
@@ -72,6 +75,7 @@ def test_completion_that_a_deploy_interrupts_commits_once(harness: ProcessHarnes
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("exception", ["JobTimeout", "JobCancelled"])
 def test_check_stops_a_loop_inside_sync_to_async(harness: ProcessHarness, exception: str) -> None:
     job = harness.enqueue(f"{TASKS}.loop_with_checks", max_attempts=1)

@@ -143,6 +143,7 @@ class TestExhaustedPooler:
             client.execute("SELECT 1")
             yield
 
+    @pytest.mark.nightly_variants
     @pools
     @pytest.mark.parametrize("max_age", [0, None])
     def test_first_statement_uses_no_attempt(self, harness, pooler, pool, max_age):

@@ -11,7 +11,7 @@ from tests.integration.processes.workers import start_proxied_worker
 from tests.support.harness import ProcessHarness
 
 FLAGS = ("--concurrency", "1", "--lease", "60")
-both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+both_pools = pytest.mark.parametrize("pool", [pytest.param("processes", marks=pytest.mark.slow), "threads"])
 
 
 def run(harness: ProcessHarness, task: str, *args: object) -> Any:
@@ -19,6 +19,7 @@ def run(harness: ProcessHarness, task: str, *args: object) -> Any:
     return harness.wait_state(harness.enqueue(task, *args, max_attempts=1), "done")["result"]
 
 
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_sync_and_async_jobs_reuse_the_same_connections(harness: ProcessHarness, pool: str) -> None:
@@ -100,7 +101,8 @@ def test_silently_dropped_connection_does_not_use_up_a_job_attempt(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_query_that_a_job_abandons_under_asyncio_run_is_cancelled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker("--pool", pool, "--concurrency", "2")
     with harness.connect() as session, session.transaction():
@@ -110,6 +112,7 @@ def test_query_that_a_job_abandons_under_asyncio_run_is_cancelled(harness: Proce
         harness.wait(lambda: not harness.sessions(worker, "job"), "the jobs' connections are closed", 10)
 
 
+@pytest.mark.nightly_variants
 @both_pools
 @pytest.mark.usefixtures("audit_table")
 def test_slot_is_replaced_only_if_a_block_outlives_its_job(harness: ProcessHarness, pool: str) -> None:

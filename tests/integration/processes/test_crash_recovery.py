@@ -12,7 +12,7 @@ SLOTS = 4
 LEASE_SECONDS = 4
 RECOVERY_BOUND = timedelta(seconds=LEASE_SECONDS + 5)
 
-both_pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+both_pools = pytest.mark.parametrize("pool", [pytest.param("processes", marks=pytest.mark.slow), "threads"])
 
 
 def start_worker(harness: ProcessHarness, *flags: str) -> Worker:
@@ -36,6 +36,7 @@ def count_running(harness: ProcessHarness) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @both_pools
 def test_worker_crash_fails_only_jobs_that_had_started(harness: ProcessHarness, pool: str) -> None:
     worker = start_prefetching_worker(harness, 100, "hold", "--pool", pool, max_attempts=1)

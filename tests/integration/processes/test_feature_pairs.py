@@ -187,6 +187,7 @@ def run_scenarios(scenarios: Sequence[Scenario], harness: ProcessHarness, pool: 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("pairs", "pool"),
     [

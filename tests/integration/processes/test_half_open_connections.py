@@ -227,7 +227,8 @@ def test_timeout_retries_job_when_proxy_discards_replies(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pool", "role"), [("threads", "job 0"), ("processes", "job")])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize(("pool", "role"), [("processes", "job"), ("threads", "job 0")])
 def test_session_of_a_kept_connection_is_terminated_after_an_unanswered_ping(
     isolated_harness: ProcessHarness, proxy: Proxy, pool: str, role: str
 ) -> None:

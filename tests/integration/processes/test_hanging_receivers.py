@@ -33,6 +33,7 @@ def test_jobs_continue_after_a_receiver_has_hung_in_every_child(harness: Process
         worker.wait_for_output(f"Job {job} (tests.integration.processes.tasks.leave_with): a signal receiver")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("flags", [(), ("--max-tasks-per-child", "1")], ids=["kept", "recycled"])
 def test_slow_receiver_finishes_in_the_replaced_child(
     harness: ProcessHarness, flags: tuple[str, ...]

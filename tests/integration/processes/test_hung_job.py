@@ -12,7 +12,8 @@ from tests.support.harness import ProcessHarness
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_command_in_the_hint_ends_a_hung_job_so_that_it_can_be_retried(
     harness: ProcessHarness, pool: str
 ) -> None:

@@ -56,7 +56,8 @@ def stop_gracefully(worker: Worker) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_next_job_gets_healthy_connection_after_previous_job_misused_it(
     harness: ProcessHarness, pool: str
 ) -> None:
@@ -79,7 +80,8 @@ def test_next_job_gets_healthy_connection_after_previous_job_misused_it(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_job_that_returns_with_uncommitted_writes_fails_without_retry(
     harness: ProcessHarness, pool: str
 ) -> None:
@@ -103,7 +105,8 @@ def test_job_that_returns_with_uncommitted_writes_fails_without_retry(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_unusual_exceptions_and_results_fail_job_but_not_worker(harness: ProcessHarness, pool: str) -> None:
     jobs = {
         ("leave_with", how): harness.enqueue("leave_with", how, max_attempts=1) for how in EXPECTED_EXCEPTIONS

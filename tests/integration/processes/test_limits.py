@@ -126,6 +126,7 @@ def test_rate_limit_is_respected_when_delayed_jobs_finally_start(harness: Proces
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
 def test_ordered_keys_keep_their_order_when_a_worker_is_lost(
     harness: ProcessHarness, is_killed: bool
@@ -178,6 +179,7 @@ def test_worker_that_lost_its_lease_does_not_pause_the_key(harness: ProcessHarne
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
 def test_keys_take_turns_after_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
     flags = ("--lease", "2", "--concurrency", "1", "--prefetch", "0")

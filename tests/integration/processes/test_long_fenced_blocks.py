@@ -6,6 +6,7 @@ from tests.support.harness import LEASE, ProcessHarness
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
     ("block", "fencing"),

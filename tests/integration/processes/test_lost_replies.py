@@ -138,6 +138,7 @@ OUTCOMES = {
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("at", ["reply", pytest.param("request", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_outcome_is_saved_once_when_connection_drops_during_commit(
@@ -242,6 +243,7 @@ def get_written_generations(harness: ProcessHarness) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("task", "at", "written"),
     [
@@ -298,6 +300,7 @@ def test_writes_happen_once_if_connection_drops_during_commit(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("at", ["request", "reply"])
 def test_occurrence_gets_one_job_if_worker_is_killed_while_enqueueing_it(
     at: str, harness: ProcessHarness, proxy: Proxy

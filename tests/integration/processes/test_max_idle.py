@@ -11,6 +11,7 @@ MESSAGE = "has had no job for"
 UNNOTIFIED = ("--interval", "600", "--no-listen")
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "flags",
     [
@@ -29,7 +30,8 @@ def test_worker_without_jobs_exits(harness: ProcessHarness, flags: tuple[str, ..
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pool", "task"), [("threads", "hold"), ("threads", "ahold"), ("processes", "hold")])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize(("pool", "task"), [("processes", "hold"), ("threads", "hold"), ("threads", "ahold")])
 def test_idle_time_counts_from_the_end_of_the_last_job(harness: ProcessHarness, pool: str, task: str) -> None:
     job = harness.enqueue(task, "end")
     worker = harness.worker(
@@ -49,6 +51,7 @@ def test_idle_time_counts_from_the_end_of_the_last_job(harness: ProcessHarness, 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("columns", [{}, {"state": "scheduled", "run_after": "2000-01-01T00:00Z"}], ids=str)
 def test_due_job_that_no_poll_has_found_runs_before_the_exit(
     harness: ProcessHarness, columns: dict[str, str]

@@ -1,10 +1,13 @@
 """A task that enqueues the unique key of its own job, in both pools."""
 
+import pytest
+
 from tests.integration.processes.workers import pools
 from tests.jobs.test_enqueue_own_key import ABSORBED, ENQUEUED, REFUSED, acrawl, crawl, crawl_until_start
 from tests.support.harness import ProcessHarness
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_worker_refuses_only_the_duplicates_that_would_be_lost(harness: ProcessHarness, pool: str) -> None:
     jobs = {

@@ -39,6 +39,7 @@ def start_worker(harness: ProcessHarness, pgbouncer: PgBouncer, *flags: str) -> 
     )
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("mode", ["session"])
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_worker_listens_in_session_mode_before_and_after_a_restart(
@@ -69,6 +70,7 @@ def test_worker_without_the_flag_polls_and_recommends_it(
     assert "session mode, pass --listen, and set CONN_MAX_AGE to None" in worker.output
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("mode", ["transaction"])
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_every_job_finishes_if_the_worker_listens_in_transaction_mode(

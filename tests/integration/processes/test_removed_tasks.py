@@ -66,6 +66,7 @@ def stop(worker: Worker) -> None:
     assert worker.wait(TIMEOUT_SECONDS) == 0
 
 
+@pytest.mark.nightly_variants
 def test_backlog_is_set_aside_once_every_worker_lacks_task(harness: ProcessHarness, deploy: Deploy) -> None:
     deploy("without")
     deploy("without")
@@ -77,6 +78,7 @@ def test_backlog_is_set_aside_once_every_worker_lacks_task(harness: ProcessHarne
     assert [(item.kind, item.subject) for item in operations.overview().problems] == [("unknown_task", TASK)]
 
 
+@pytest.mark.nightly_variants
 def test_batch_failure_has_effects_of_single_failure(harness: ProcessHarness, deploy: Deploy) -> None:
     single, *_, batched = new_jobs(BACKLOG, task=TASK)
     with_callback = int(placeholder.using(on_failure=placeholder).enqueue().id)
@@ -116,6 +118,7 @@ def test_batch_failure_has_effects_of_single_failure(harness: ProcessHarness, de
     assert operations.retry(batched).changed == 1
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("old_worker", ["keeps running", "has stopped"])
 def test_set_aside_jobs_run_when_task_is_deployed(
     harness: ProcessHarness, deploy: Deploy, old_worker: str
@@ -130,6 +133,7 @@ def test_set_aside_jobs_run_when_task_is_deployed(
     assert not Failure.objects.exists()
 
 
+@pytest.mark.nightly_variants
 def test_old_worker_leaves_jobs_to_busy_new_worker_beyond_grace(
     harness: ProcessHarness, deploy: Deploy
 ) -> None:
@@ -144,6 +148,7 @@ def test_old_worker_leaves_jobs_to_busy_new_worker_beyond_grace(
     assert not Failure.objects.exists()
 
 
+@pytest.mark.nightly_variants
 def test_batch_workers_set_aside_and_bring_back_backlog(harness: ProcessHarness, deploy: Deploy) -> None:
     new_jobs(BACKLOG, task=TASK)
     # On a busy machine, a job that a slot has postponed for a second can become ready before the worker exits.
@@ -156,6 +161,7 @@ def test_batch_workers_set_aside_and_bring_back_backlog(harness: ProcessHarness,
     assert not Failure.objects.exists()
 
 
+@pytest.mark.nightly_variants
 def test_trying_unknown_task_does_not_keep_idle_worker_alive(harness: ProcessHarness, deploy: Deploy) -> None:
     new_jobs(50, task=TASK)
     assert deploy("without", "--max-idle", "8").wait(TIMEOUT_SECONDS) == 0

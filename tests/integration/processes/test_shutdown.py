@@ -51,12 +51,12 @@ RELEASED = {"state": "ready", "generation": 1, "attempts": 0}
 DONE = {"state": "done", "generation": 1, "attempts": 1}
 
 CASES = [
+    SignalCase((TERM,), "long", 0, RELEASED),
     SignalCase((TERM,), "idle", 0),
     SignalCase((INT,), "idle", 0),
     SignalCase((KILL,), "idle", -9),
     SignalCase((TERM,), "short", 0, DONE),
     SignalCase((INT,), "short", 0, DONE),
-    SignalCase((TERM,), "long", 0, RELEASED),
     SignalCase((INT,), "long", 0, RELEASED),
     SignalCase((TERM,), "async", 0, RELEASED),
     SignalCase((KILL,), "long", -9, RUNNING),
@@ -72,6 +72,7 @@ CASES = [
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", pytest.param("threads", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_each_signal_gives_expected_exit_code_and_job_state(
@@ -136,7 +137,8 @@ def test_job_can_detect_worker_shutdown(harness: ProcessHarness) -> None:
     assert harness.job(job)["result"] == "tidied up"
 
 
-@pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", [pytest.param("processes", marks=pytest.mark.slow), "threads"])
 def test_repeated_sigterm_does_not_abandon_running_jobs(harness: ProcessHarness, pool: str) -> None:
     job = harness.enqueue("hold", "end")
     worker = harness.worker("--pool", pool, "--concurrency", "1", "--lease", "30", wait=False)

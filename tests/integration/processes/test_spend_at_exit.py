@@ -16,6 +16,7 @@ def test_max_memory_lets_a_waiting_job_finish(harness: ProcessHarness) -> None:
     harness.assert_jobs([job], state="done", generation=1)
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_shutdown_lets_a_completed_job_finish(harness: ProcessHarness, pool: str) -> None:
     job = harness.enqueue(tasks.spend_after_completion.module_path)

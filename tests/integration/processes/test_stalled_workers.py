@@ -136,6 +136,7 @@ def test_job_is_recovered_in_time_and_its_history_says_why(harness, pool):
     harness.wait_state(harness.enqueue("ask"), "done")
 
 
+@pytest.mark.nightly_variants
 @pools
 @pytest.mark.parametrize(
     ("task", "args"),

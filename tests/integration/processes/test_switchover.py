@@ -63,6 +63,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             yield Cluster(old, new, harness)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_idle_worker_is_not_ready_until_it_has_followed_the_host_name(cluster: Cluster, pool: str) -> None:
     harness, worker = cluster.harness, cluster.start_worker(pool)
@@ -84,6 +85,7 @@ def test_idle_worker_is_not_ready_until_it_has_followed_the_host_name(cluster: C
     assert probe(worker, "/readyz") == 200
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     ("pool", "options", "connections"),
     [

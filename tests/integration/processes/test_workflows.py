@@ -44,6 +44,7 @@ def test_workflow_continues_after_worker_of_group_member_is_killed(harness: Proc
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
 def test_workflow_grows_exactly_once_when_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
     first = harness.worker("--lease", "2", "--concurrency", "1", "--prefetch", "0")
@@ -67,6 +68,7 @@ def test_workflow_grows_exactly_once_when_a_worker_is_lost(harness: ProcessHarne
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
 def test_workflow_is_undone_once_when_a_worker_is_lost(harness: ProcessHarness, is_killed: bool) -> None:
     first = harness.worker("--lease", "2")

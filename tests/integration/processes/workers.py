@@ -9,7 +9,7 @@ import pytest
 from testproject.lab.proxy import Proxy
 from tests.support.harness import ProcessHarness, Worker
 
-pools = pytest.mark.parametrize("pool", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+pools = pytest.mark.parametrize("pool", [pytest.param("processes", marks=pytest.mark.slow), "threads"])
 
 
 def start_proxied_worker(harness: ProcessHarness, proxy: Proxy, *flags: str, **kwargs: object) -> Worker:

@@ -183,6 +183,7 @@ ACTIONS = {
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_random_actions_on_a_growing_graph_match_the_reference_model(seed: int) -> None:

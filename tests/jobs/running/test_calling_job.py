@@ -117,6 +117,7 @@ def test_retry_gets_same_key_and_value_in_test_transaction(name):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_retry_in_worker_gets_same_key_and_value(harness, pool):
     harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")

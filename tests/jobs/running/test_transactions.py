@@ -228,7 +228,6 @@ def run_until_finished(job_id):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly_variants
 @pytest.mark.parametrize("code", ["40001", "40P01"], ids=["serialization", "deadlock"])
 @pytest.mark.parametrize(
     ("job_task", "args"),

@@ -348,6 +348,7 @@ def test_next_step_gets_value_returned_after_complete(name, value):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_worker_fails_mistakes_and_runs_correct_code(harness, pool):
     paths = [sync_task.module_path, async_task.module_path]

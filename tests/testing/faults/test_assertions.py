@@ -51,6 +51,7 @@ def test_assert_idempotent_works_for_tasks_with_unique_keys(order: Order) -> Non
     assert Job.objects.get().unique_key == str(order.pk)
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("task", get_task_params(non_idempotent))
 def test_non_idempotent_task_fails_with_location_and_hint(task: Task, order: Order) -> None:
     with pytest.raises(AssertionError) as excinfo:

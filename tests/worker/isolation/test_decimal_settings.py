@@ -58,6 +58,7 @@ def package(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_jobs_start_with_the_settings_of_the_start_and_later_imports_are_refused(harness, package, pool):
     def run(name):

@@ -145,6 +145,7 @@ def test_batch_worker_exits_although_a_step_keeps_failing(trigger_harness: Proce
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("step", ["limit", "workflow", "cancel dependents"])
 def test_outcome_is_saved_if_the_job_that_waits_for_it_cannot_be_updated(
     trigger_harness: ProcessHarness, step: str

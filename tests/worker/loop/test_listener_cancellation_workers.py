@@ -76,6 +76,7 @@ def test_the_child_process_of_a_cancelled_job_is_ended_and_replaced(harness: Pro
     assert_worker_healthy(harness, worker)
 
 
+@pytest.mark.nightly_variants
 def test_heartbeat_detects_cancellation_when_listen_is_disabled(harness: ProcessHarness, pool: str) -> None:
     worker = harness.worker("--pool", pool, "--concurrency", "2", "--no-listen", "--lease", "3")
     job = harness.enqueue(f"{TASKS}.anap_for_long")

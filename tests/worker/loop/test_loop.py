@@ -83,6 +83,7 @@ def test_worker_waits_for_outcomes_for_half_of_the_prefetch_time(flags: list[str
     assert {call.args[-1] for call in gather.call_args_list} == {seconds}
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("is_draining", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_worker_without_a_free_slot_fails_exhausted_job_and_updates_the_jobs_that_wait_for_it(
     harness: ProcessHarness, is_draining: bool

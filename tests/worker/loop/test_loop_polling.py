@@ -66,6 +66,7 @@ def measure_startup_seconds(harness: ProcessHarness, *flags: str) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("listen", [True, False], ids=["listening", "polling"])
 def test_scheduled_jobs_start_on_time_although_the_worker_polls_rarely(
     harness: ProcessHarness, listen: bool

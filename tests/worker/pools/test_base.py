@@ -7,6 +7,7 @@ from tests.worker.subprocesses import LONG_LEASE_FLAGS, TASKS, StartWorker, get_
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.usefixtures("kill_forked_processes")
 @pytest.mark.parametrize("how", ["returns", "raises"])
 def test_process_forked_by_task_exits_when_task_function_ends(

@@ -10,6 +10,7 @@ from tests.worker.subprocesses import TASKS, get_pool_children, is_running, star
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize(
     "state",
     [
