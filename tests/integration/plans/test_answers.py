@@ -1,11 +1,16 @@
 """Waking a job costs the same however many jobs are waiting or have been answered."""
 
+from datetime import timedelta
+
 import pytest
-from django.db import connection
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import send_answer
 from django_pgqueue.jobs.amend import PASS_ON_SAVED_WORK
 from django_pgqueue.maintenance.promote import NEXT_DUE, PROMOTE
+from django_pgqueue.maintenance.prune import HistoryRecordPruner
+from django_pgqueue.models import Answer
 from tests.support.buffers import count_buffers
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.django_db]
@@ -31,3 +36,21 @@ def test_wake_up_reads_only_the_answered_job(is_analyzed: bool) -> None:
     send_answer("key-10000")
     assert count_buffers([NEXT_DUE, promote]) <= 100
     assert count_buffers([PASS_ON_SAVED_WORK % {"source": 0, "target": 0}]) <= 20
+
+
+def test_old_unclaimed_answer_does_not_make_the_pruner_read_the_done_jobs() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "TRUNCATE django_pgqueue_job, django_pgqueue_answer CASCADE;"  # Other tests have left dead rows.
+            "INSERT INTO django_pgqueue_job (task, state, finished_at, workflow_id)"
+            " SELECT 'done', 'done', now(), number / 10 FROM generate_series(1, 50000) AS number;"
+            "INSERT INTO django_pgqueue_job (task, workflow_id) VALUES ('ready', 7);"
+            "INSERT INTO django_pgqueue_answer (key, created_at) VALUES ('old', now() - interval '30 days');"
+            "ANALYZE django_pgqueue_job, django_pgqueue_answer"
+        )
+        pruner = HistoryRecordPruner(records=Answer, using="default", keep=timedelta(days=1))
+        with CaptureQueriesContext(connection) as queries, transaction.atomic():
+            assert pruner.run_once() == 1
+            transaction.set_rollback(True)
+    (statement,) = (query["sql"] for query in queries if "DELETE" in query["sql"])
+    assert count_buffers([statement]) <= 100
