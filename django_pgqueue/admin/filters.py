@@ -376,3 +376,19 @@ class ClaimedMoreThanOnceFilter(ChoiceFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs that were claimed more than once, if the filter is active."""
         return queryset.filter(generation__gt=1) if self.value() else queryset
+
+
+class AwaitsAnswerFilter(ChoiceFilter):
+    """Filter jobs to those that are suspended in `receive_answer()`."""
+
+    title = _("waiting")
+    parameter_name = "waiting"
+    options = [("answer", _("for an answer"))]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the jobs that wait for an answer, if the filter is active."""
+        return (
+            queryset.filter(state=State.SCHEDULED, answer_deadline__isnull=False)
+            if self.value()
+            else queryset
+        )

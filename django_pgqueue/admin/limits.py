@@ -83,6 +83,13 @@ def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
     return "ready", _("idle"), counts
 
 
+def _describe_debt(limit: LimitRow) -> str:
+    text = _(
+        "Calls of spend() have left a debt that lasts %(time)s. Resume forgives it, unless there is a pause."
+    )
+    return text % {"time": format_duration(limit.status.in_debt_for)} if limit.status.in_debt_for else ""
+
+
 def _describe_pause(limit: LimitRow) -> str:
     job_id, paused_for = limit.status.paused_by_job_id, limit.status.paused_for
     if paused_for is None:
@@ -336,11 +343,13 @@ class LimitAdmin(StatusPageAdmin):
         if obj.status.is_ordered:
             counts.append(first_job_in_line)
         url = self.with_preserved_filters(request, display.admin_url("limitstate_resume", obj.shown_key))
-        can_resume = obj.status.paused_for and self.has_change_permission(request, obj)
+        url += f"{'&' if '?' in url else '?'}was_paused=1" if obj.status.paused_for else ""
+        debt = _describe_debt(obj)
+        can_resume = (obj.status.paused_for or debt) and self.has_change_permission(request, obj)
         return StatusPage(
             title=_("Limit %(key)s") % {"key": obj.shown_key},
             badge=limit_state(obj),
-            summary=[_describe_pause(obj), _classify_limit(obj)[2]],
+            summary=[_describe_pause(obj), _classify_limit(obj)[2], debt],
             buttons=[(url, _("Resume"))] if can_resume else [],
             buttons_submit_form=True,
             jobs_url=display.admin_url("job_changelist", limit_key=obj.shown_key),
@@ -361,11 +370,18 @@ class LimitAdmin(StatusPageAdmin):
             raise PermissionDenied
         if limit and (errors := self.save_submitted_form(request, limit)):
             return errors
-        if limit and resume_limit(limit.key):
+        # A pause can end while its page is open. The debt behind it must then stay.
+        is_as_shown = limit and (limit.status.paused_for or "was_paused" not in request.GET)
+        if not (limit and is_as_shown and resume_limit(limit.key)):
+            self.message_user(request, f"{_('Not paused')}.", messages.WARNING)
+        elif limit.status.paused_for:
             self.log_change(request, limit, _("Resumed"))
             self.message_user(request, _("Resumed the limit. The job that paused it keeps its delay."))
         else:
-            self.message_user(request, f"{_('Not paused')}.", messages.WARNING)
+            self.log_change(request, limit, _("Forgave the debt"))
+            self.message_user(
+                request, _("Forgave the debt. The jobs that wait in spend() book their turns again.")
+            )
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         has_worker: bool
         has_live_worker: bool
         is_queue_paused: bool
+        answer_deadline: datetime | None
         redact: Callable[[Any], Any]  # Only on the job's page, whose fields need it to mask the keys.
         # Only in the change list, from `JobAdmin.annotate_changelist_queryset()`:
         payload_text: str | None

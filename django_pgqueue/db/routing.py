@@ -96,6 +96,22 @@ def get_queue_database(using: str | None = None) -> str:
     return aliases[0]
 
 
+def require_queue_database(using: str | None, caller: str) -> str:
+    """Like `get_queue_database()`, but raise ValueError if the queue has several databases and nothing chooses one."""
+    if using or len(aliases := iter_queue_databases()) < 2:
+        return get_queue_database(using)
+    # Unlike `router.db_for_write()`, this does not fall back to "default". Routers choose only among shards.
+    job = apps.get_model("django_pgqueue", "Job")
+    routers = router.routers if is_databases_option_set() else []
+    choices = (each.db_for_write(job) for each in routers if hasattr(each, "db_for_write"))
+    if (alias := SELECTED_DATABASE.get() or next(filter(None, choices), "")) in aliases:
+        return alias
+    raise ValueError(
+        f"{caller} is ambiguous, because each of the databases {', '.join(aliases)} has its own jobs. Pass `using`,"
+        " or select one with `with django_pgqueue.use_database(alias):`."
+    )
+
+
 def get_database_from_routers() -> str:
     """Return the alias that the database routers choose for writing jobs."""
     return router.db_for_write(apps.get_model("django_pgqueue", "Job"))

@@ -17,8 +17,8 @@ from ..constants import EventKind, State
 from ..current_job import suppress_errors
 from ..db.connections import borrow_connection, in_application_transaction, use_temporary_connection
 from ..exceptions import JobTimeout
-from ..jobs.running.context import write_side_effect_result
 from ..jobs.running.local_job import LocalJob
+from ..jobs.running.saved_steps import write_side_effect_result
 from ..models import Effect, Event
 
 MAX_UNCONFIRMED_COPIES = 2

@@ -30,7 +30,8 @@ class Event(models.Model):
         generation: The job's generation at the time of the event.
         actor: The worker or user that made the change.
         previous_state: The job's state before an operation, such as a retry or a cancellation, changed the
-            job. An UNKNOWN_TASK event has one if the job was set aside. Empty for all other events.
+            job. An UNKNOWN_TASK event has one if the job was set aside, and a SNOOZED event if the job waits for
+            an answer. Empty for all other events.
         note: Details for people to read. The wording may change, so code must not depend on it.
     """
 
@@ -55,6 +56,11 @@ class Event(models.Model):
     def __str__(self) -> str:
         text = _("job %(job)s, generation %(generation)s: %(kind)s")
         return text % {"job": self.job_id, "generation": self.generation, "kind": self.get_kind_display()}
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether the job was suspended in order to wait for an answer."""
+        return self.kind == EventKind.SNOOZED and bool(self.previous_state)
 
 
 def select_postponement(value: models.Expression | models.F) -> Subquery:

@@ -22,6 +22,7 @@ from ..models import Job, LimitState
 from ..models.payloads import build_payload_text_expression
 from ..policies.limits import ACTIVE_JOB_KEY, BLOCKED_JOB_KEY
 from ..redaction import REDACTED, is_secret, redact_secrets
+from ..serialization import parse_json_for_display
 from ..tasks.arguments import (
     KeyRule,
     build_unique_or_limit_key,
@@ -172,6 +173,33 @@ def _get_call(payload: Any) -> tuple[Any, Any]:
     return (
         (payload.get("args", []), payload.get("kwargs", {})) if isinstance(payload, dict) else (payload, {})
     )
+
+
+def mask_step_names(
+    names: Sequence[str], path: str, payload: str | None, reader: JobValueReader
+) -> list[str]:
+    """Return each name that a job has passed to `once()`, or its mask if it may contain a hidden argument."""
+    hidden = {""}  # Every name contains this, so all are masked if the arguments are unknown.
+    with suppress(RecursionError):
+        if payload is not None:
+            stored = set(_iter_texts(_get_call(parse_json_for_display(payload))))
+            shown = set(_iter_texts(_get_call(reader.read(payload, task=path))))
+            # An integration has stored only a mask for an argument that is inside its message.
+            hidden = hidden if REDACTED in stored else stored - shown - {"", "none"}
+    return [
+        build_key_mask(name)
+        if redact_secrets(name) != name or any(map(name.lower().__contains__, hidden))
+        else name
+        for name in names
+    ]
+
+
+def _iter_texts(value: Any) -> Iterator[str]:
+    if isinstance(value, dict | list | tuple):
+        for item in value.items() if isinstance(value, dict) else value:
+            yield from _iter_texts(item)
+    else:
+        yield str(value).lower()
 
 
 def build_key_mask(key: str) -> str:

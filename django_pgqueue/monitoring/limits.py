@@ -7,6 +7,7 @@ from fractions import Fraction
 from math import ceil
 from typing import Any
 
+from django.db.models import F, Q
 from django.db.models.functions import Now
 from django.utils.translation import gettext as _
 
@@ -20,7 +21,9 @@ from ..redaction import redact_secrets
 from .counts import count_jobs_by_limit
 from .keys import mask_limit_keys, unmask_limit_key
 
-MAX_PAUSED_LIMITS = 500
+MAX_HELD_LIMITS = 500
+IS_PAUSED = Q(paused_until__gt=Now())
+MAY_BE_IN_DEBT = Q(tokens__lt=0)  # The rate may have repaid it since.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +42,7 @@ class LimitStatus:
     `is_ordered` says whether the jobs run in the order of their IDs, and `head_id` is then the first job in line.
     `is_held` is true while no job can be unblocked, because that job is scheduled for later or the limit is
     paused. `paused_for` is the rest of the pause that the job `paused_by_job_id` has requested, or `None`.
+    `in_debt_for` is the time until the rate has repaid what `spend()` has booked, or `None` if that is under a second.
     """
 
     key: str
@@ -53,6 +57,7 @@ class LimitStatus:
     is_held: bool = False
     paused_for: timedelta | None = None
     paused_by_job_id: int | None = None
+    in_debt_for: timedelta | None = None
 
     @property
     def is_known(self) -> bool:
@@ -106,13 +111,16 @@ def format_rate(rate: float) -> str:
     return f"{count}/{units if units > 1 else ''}{unit}"
 
 
+# The time until the bucket holds `{0}` tokens. A huge debt at a slow rate would overflow an interval.
+_REFILL_TIME = "LEAST(({0} - rule.tokens) / rule.rate, 1e10) * interval '1 second'"
 # Select each key's effective limit, in which an operator's override takes precedence. The settings are NULL
 # for a key that no worker has processed yet. Raw SQL shares the rule with the unblocking query. Takes no row locks.
 LIMIT_SETTINGS = f"""
     WITH {EFFECTIVE_LIMITS}
     SELECT k.key, rule.concurrency, rule.rate, rule.burst, rule.is_ordered IS TRUE AS is_ordered, rule.head_id,
            rule.is_held IS TRUE AS is_held, l.paused_until - statement_timestamp() AS paused_for, l.paused_by_job_id,
-           CASE WHEN rule.tokens < 1 THEN (1 - rule.tokens) / rule.rate * interval '1 second' END AS next_token_in
+           CASE WHEN rule.tokens < 1 THEN {_REFILL_TIME.format(1)} END AS next_token_in,
+           CASE WHEN rule.tokens <= -rule.rate THEN {_REFILL_TIME.format(0)} END AS in_debt_for
     FROM unnest(%(keys)s::text[]) WITH ORDINALITY AS k (key, n) LEFT JOIN rule ON rule.key = k.key
     LEFT JOIN LATERAL (
         SELECT * FROM django_pgqueue_limitstate AS l WHERE l.key = k.key AND {IS_LIMIT_PAUSED} LIMIT 1) AS l ON true
@@ -125,21 +133,23 @@ def fetch_limit_settings(keys: Sequence[str], *, using: str) -> list[LimitStatus
     return [LimitStatus(**row) for row in fetch_dicts(LIMIT_SETTINGS, {"keys": list(keys)}, using)]
 
 
-def fetch_paused_limits(
-    *, using: str, redact: Callable[[Any], Any] = redact_secrets, **filters: Any
+def fetch_held_limits(
+    condition: Q, *, using: str, redact: Callable[[Any], Any] = redact_secrets
 ) -> list[LimitStatus]:
-    """Return the settings of the limits that jobs have paused, longest pause first, with masked keys."""
-    paused = (
-        LimitState.objects.using(using).filter(paused_until__gt=Now(), **filters).order_by("-paused_until")
+    """Return the settings of the matching limits that are paused or in debt, longest pause first, with masked keys."""
+    rows = (
+        LimitState.objects.using(using)
+        .filter(condition)
+        .order_by(F("paused_until").desc(nulls_last=True), "tokens")
     )
-    if not (keys := list(paused.values_list("key", flat=True)[:MAX_PAUSED_LIMITS])):
+    if not (keys := list(rows.values_list("key", flat=True)[:MAX_HELD_LIMITS])):
         return []
     pairs = zip(
         fetch_limit_settings(keys, using=using),
         mask_limit_keys(keys, using=using, redact=redact),
         strict=True,
     )
-    return [replace(limit, key=key) for limit, key in pairs if limit.paused_for]
+    return [replace(limit, key=key) for limit, key in pairs if limit.paused_for or limit.in_debt_for]
 
 
 def limit_status(keys: Sequence[str], /, *, using: str | None = None) -> list[LimitStatus]:

@@ -118,9 +118,9 @@ def test_resume_keeps_overrides_and_is_recorded_once(
     name = "anna"
     if interface == "admin":
         page = superuser_client.get(PAGE)
-        assert f'formaction="{RESUME}"' in page.text
+        assert f'formaction="{RESUME}?was_paused=1"' in page.text
         name = page.wsgi_request.user.get_username()
-        superuser_client.post(RESUME, get_form_data(page))
+        superuser_client.post(f"{RESUME}?was_paused=1", get_form_data(page))
     elif interface == "command":
         assert "Resumed" in run_command("queues", "resume-limit", KEY, "--by", name)
     else:
@@ -161,3 +161,43 @@ def test_command_refuses_a_key_that_is_not_paused(key: str) -> None:
     with pytest.raises(CommandError) as error:
         run_command("queues", "resume-limit", key)
     assert error.value.returncode == 2
+
+
+@pytest.fixture
+def debt() -> None:
+    LimitState.objects.create(key=KEY, rate=1, burst=10, tokens=-11.02 * 86400)
+
+
+@pytest.mark.usefixtures("debt")
+def test_page_and_status_show_a_debt_that_resume_forgives(superuser_client: Client) -> None:
+    page = superuser_client.get(PAGE)
+    assert "a debt that lasts 11 d 0 h" in get_page_text(page) and f'"{RESUME}"' in page.text
+    assert f"Limit {KEY}: spend() has left a debt that lasts 11 d 0 h" in run_command("status")
+    status = json.loads(run_command("status", "--json"))
+    assert ([each["key"] for each in status["limits_in_debt"]], status["paused_limits"]) == ([KEY], [])
+    page = superuser_client.post(RESUME, follow=True)
+    assert "Forgave the debt" in get_page_text(page) and RESUME not in page.text
+    assert "debt" not in run_command("status")
+
+
+@pytest.mark.usefixtures("debt")
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_button_of_a_pause_never_forgives_the_debt(superuser_client: Client, has_ended: bool) -> None:
+    LimitState.objects.update(paused_until=Now() + HOUR)
+    assert f'"{RESUME}?was_paused=1"' in superuser_client.get(PAGE).text
+    if has_ended:
+        LimitState.objects.update(paused_until=Now())
+    superuser_client.post(f"{RESUME}?was_paused=1")
+    (status,) = operations.limit_status([KEY])
+    assert status.in_debt_for and not status.paused_for
+
+
+@pytest.mark.usefixtures("debt")
+def test_command_forgives_a_debt() -> None:
+    run_command("queues", "resume-limit", KEY)
+    assert operations.limit_status([KEY])[0].in_debt_for is None
+
+
+def test_debt_of_any_size_is_shown(superuser_client: Client) -> None:
+    LimitState.objects.create(key=KEY, rate=1e-8, burst=1, tokens=-1e9)
+    assert "a debt that lasts" in get_page_text(superuser_client.get(PAGE))

@@ -11,12 +11,12 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.tasks.signals import task_enqueued, task_finished
 
-from django_pgqueue import Every, chain, operations, step, use_database
+from django_pgqueue import Every, chain, operations, send_answer, step, use_database
 from django_pgqueue.checks import check_queue_configuration
 from django_pgqueue.conf import parse_backend_options
 from django_pgqueue.jobs.claim import claim
 from django_pgqueue.management.worker_options import resolve_backend_option
-from django_pgqueue.models import Job, Schedule
+from django_pgqueue.models import Answer, Job, Schedule
 from django_pgqueue.policies.schedules import Scheduler
 from django_pgqueue.testing import assert_enqueued, run_jobs
 
@@ -303,3 +303,29 @@ def test_signal_is_sent_for_jobs_of_schedules_workflows_and_bulk_calls(enqueued)
         chain(step(echo, "step")).enqueue()
         echo.enqueue_many([("bulk",)])
     assert enqueued == [("other", []), ("other", []), ("other", ["step"]), ("other", ["bulk"])]
+
+
+def count_answers():
+    return [Answer.objects.using(alias).count() for alias in ALIASES]
+
+
+def test_answer_goes_to_the_shard_that_a_router_chooses():
+    with shard("other"):
+        send_answer("a")
+    assert count_answers() == [0, 1]
+
+
+@pytest.mark.parametrize("layout", ["shards", "backends"])
+def test_answer_is_refused_unless_a_database_is_chosen(settings, layout):
+    if layout == "shards":
+        settings.DATABASE_ROUTERS = ROUTERS[:1]
+    else:  # The project's router chooses "default" for everything.
+        (backend,) = build_tasks_setting().values()
+        settings.TASKS = {alias: {**backend, "OPTIONS": {"DATABASE": alias}} for alias in ALIASES}
+    with pytest.raises(ValueError, match="ambiguous.*default, other.*Pass `using`"):
+        send_answer("a")
+    assert count_answers() == [0, 0]
+    send_answer("a", using="other")
+    with use_database("other"):
+        send_answer("b")
+    assert count_answers() == [0, 2]

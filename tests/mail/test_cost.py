@@ -16,7 +16,8 @@ pytestmark = pytest.mark.slow
 EMAILS = 5
 
 
-@pytest.mark.parametrize("pool", ["threads", "processes"])
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
 def test_email_takes_at_most_five_statements_in_its_slot(
     harness: ProcessHarness, server: MailServer, monkeypatch: pytest.MonkeyPatch, pool: str
 ) -> None:
@@ -47,8 +48,14 @@ def test_email_takes_at_most_five_statements_in_its_slot(
         harness.wait_all_done(EMAILS)
         worker.kill()
     first = next(index for index, sql in enumerate(statements) if b"INSERT INTO django_pgqueue_effect" in sql)
-    # A connection that has been idle for a second is pinged.
-    counted = [sql for sql in statements[first:] if not sql.startswith(b"SELECT 1")]
+    # A connection that has been idle for a second is pinged. A prepared statement has a preamble in the same message.
+    ignored = (
+        b"SELECT 1",
+        b"SET TRANSACTION ISOLATION",
+        b" SET LOCAL enable_seqscan",
+        b" LOCK django_pgqueue_job",
+    )
+    counted = [sql for sql in statements[first:] if not sql.startswith(ignored)]
     # Three are usual. A record takes more if the heartbeat has just locked the row.
     assert len(counted) <= 5 * EMAILS, counted[-12:]
     assert Effect.objects.count() == 2 * EMAILS

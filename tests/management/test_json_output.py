@@ -21,6 +21,7 @@ STATUS_KEYS = {
     "problems": "severity kind subject text hint job_id",
     "failures": "task kind exception_class count is_partial at job_id message",
     "paused_limits": "key paused_for paused_by_job_id",
+    "limits_in_debt": "key in_debt_for",
     "queues": (
         "name health reason served_by is_paused paused_at paused_by resume_at concurrency ready running scheduled "
         "blocked failed overdue expired has_count_timed_out oldest_due_age is_age_partial done_per_minute failure_rate"
@@ -60,6 +61,7 @@ def test_commands_print_exactly_the_expected_keys() -> None:
     Failure.objects.create(job_id=job_id, generation=1, kind="error", task="shop.tasks.send")
     new_job()  # No worker serves its queue, which is a problem.
     LimitState.objects.create(key="k", paused_until=Now() + timedelta(hours=1), paused_by_job_id=job_id)
+    LimitState.objects.create(key="quota", rate=1, burst=1, tokens=-1000)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=4, queues=["emails"])
 
     status_paths = get_printed_paths("status", "--timeout", "60")

@@ -29,6 +29,7 @@ from ..display import (
 )
 from ..filters import AGE_SINCE
 lazy from ...jobs.progress import get_job_progress
+lazy from ...monitoring.job_story.history import format_timestamp
 lazy from ...monitoring.keys import mask_job_keys
 lazy from ...redaction import redact_secrets
 lazy from .workflows import describe_settling_job
@@ -58,7 +59,9 @@ def queue(job: JobRow) -> str:
 def age(job: JobRow) -> str:
     """Show how long the job has been waiting or running, or how long ago it finished."""
     since: datetime | None
-    if job.state in WAITING_STATES:
+    if job.answer_deadline is not None:
+        since, phrase = job.answer_deadline, _("times out in %(age)s")
+    elif job.state in WAITING_STATES:
         since, phrase = max(job.enqueued_at, job.run_after), _("waiting %(age)s")
         if since and since > job.clock:
             phrase = _("due in %(age)s")
@@ -157,6 +160,8 @@ def _iter_job_summary_lines(job: JobRow) -> Iterator[tuple[str, str]]:
     if job.state == State.RUNNING:
         lease = format_html(_("lease: {}"), lease_time_left(job))
         yield "lease", format_html("<bdi>{}</bdi> <bdi>{}</bdi>", last_worker(job), lease)
+    elif job.answer_deadline is not None and (since := job.last_attempted_at):
+        yield "blocked", _("Waiting for an answer since %(at)s") % {"at": format_timestamp(since)}
     elif job.state == State.BLOCKED and job.awaits_prerequisites:
         yield "blocked", _("Waiting for earlier steps")
     elif job.state == State.BLOCKED:

@@ -31,7 +31,6 @@ from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...monitoring.arguments import JobValueReader
-from ...monitoring.job_story.answers import fetch_shown_answers
 from ...monitoring.job_story.explain import JobHistory, get_job_history
 from ...monitoring.job_story.history import (
     MAX_HISTORY_ROWS,
@@ -102,7 +101,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
             for column, title in titles.items()
             if getattr(row, f"{column}_size") is not None and getattr(row, f"{column}_text") != "null"
         },
-        "answers": fetch_shown_answers(row, redact, using=using),
+        "answers": history.answers,
         "last_failure": history.last_failure,
         "external_id": _get_redacted_external_id(history, redact),
         "parent_job": history.parent,
@@ -163,13 +162,13 @@ def _render_workflow_stage_badges(stage: StageProgress) -> list[str]:
 
 
 def get_available_job_actions(
-    job: Job, *, retry_refusal: object, undone_workflow: object
+    job: JobRow, *, retry_refusal: object, undone_workflow: object
 ) -> list[actions.JobAction]:
     """Return the admin actions, such as retry or cancel, that apply to the job's current state."""
     available = []
     if job.state in FINISHED_STATES and retry_refusal is None:
         available.append(actions.RETRY)
-    if job.state == State.SCHEDULED:
+    if job.state == State.SCHEDULED and job.answer_deadline is None:
         available.append(actions.RUN_NOW)
     if job.state in WAITING_STATES:
         available.append(actions.MOVE)

@@ -35,7 +35,7 @@ from ..filters import parse_future_time
 class Command(BasePgQueueCommand):
     """Pause and resume queues for all workers."""
 
-    help = "Pauses and resumes queues, and resumes a limit that a job has paused."
+    help = "Pauses and resumes queues, and resumes a limit that is paused or in debt."
     examples = ("pause emails --until 2h", "resume emails")
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -66,7 +66,9 @@ class Command(BasePgQueueCommand):
         _add_force_option(action)
 
         action = actions.add(
-            "resume-limit", "End a limit's pause, and keep its overrides.", examples=["payments"]
+            "resume-limit",
+            "End a limit's pause or, if there is none, forgive its debt. Overrides stay.",
+            examples=["payments"],
         )
         action.add_argument("key", metavar="KEY", help="The limit key, as `pgqueue status` lists it.")
         add_changed_by_option(action)
@@ -101,8 +103,10 @@ class Command(BasePgQueueCommand):
 
     def _resume_limit(self, key: str, by: str, using: str) -> None:
         if not operations.resume_limit(key, by=by, using=using):
-            raise usage_error("No job has paused this limit. `pgqueue status` lists the paused keys.")
-        self.stdout.write("Resumed the limit. The job that paused it keeps its delay.")
+            raise usage_error(
+                "This limit is neither paused nor in debt. `pgqueue status` lists those that are."
+            )
+        self.stdout.write("Resumed the limit: ended its pause or, if it had none, forgave its debt.")
 
     def _print_table(self, queues: list[QueueOverview]) -> None:
         rows: list[tuple[str, ...]] = [

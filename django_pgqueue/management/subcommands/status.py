@@ -19,7 +19,7 @@ from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ...monitoring.health import OldestDatabaseSnapshot, Severity
-from ...monitoring.limits import LimitStatus, fetch_paused_limits
+from ...monitoring.limits import IS_PAUSED, MAY_BE_IN_DEBT, LimitStatus, fetch_held_limits
 from ...monitoring.overview import Overview, ReclaimedJob, fetch_recently_reclaimed_jobs
 from ...monitoring.queue_health import QueueHealth, QueueOverview
 from ...monitoring.queues import format_job_count
@@ -68,7 +68,7 @@ class Command(BasePgQueueCommand):
             lambda using: (
                 operations.overview(using=using),
                 list(fetch_recently_reclaimed_jobs(using)),
-                fetch_paused_limits(using=using),
+                fetch_held_limits(IS_PAUSED | MAY_BE_IN_DEBT, using=using),
             ),
             aliases=get_database_aliases(options["database"]),
             timeout=parse_seconds("--timeout", options["timeout"], STATUS_TIMEOUT),
@@ -106,7 +106,7 @@ def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
     return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
 
 
-def _serialize_overview(overview: Overview, paused: list[LimitStatus]) -> dict[str, Any]:
+def _serialize_overview(overview: Overview, held: list[LimitStatus]) -> dict[str, Any]:
     """Return the overview as JSON data. Explicit keys keep the output stable when a class gains attributes."""
     problem_keys = ["severity", "kind", "subject", "text", "hint", "job_id"]
     failure_keys = ["task", "kind", "exception_class", "count", "is_partial", "at", "job_id", "message"]
@@ -115,7 +115,12 @@ def _serialize_overview(overview: Overview, paused: list[LimitStatus]) -> dict[s
         "problems": [_select_attributes(problem, problem_keys) for problem in overview.problems],
         "queues": [_serialize_queue(queue) for queue in overview.queues],
         "paused_limits": [
-            _select_attributes(limit, ["key", "paused_for", "paused_by_job_id"]) for limit in paused
+            _select_attributes(limit, ["key", "paused_for", "paused_by_job_id"])
+            for limit in held
+            if limit.paused_for
+        ],
+        "limits_in_debt": [
+            _select_attributes(limit, ["key", "in_debt_for"]) for limit in held if limit.in_debt_for
         ],
         "workers": [_serialize_worker(worker) for worker in overview.workers],
         "failures": [_select_attributes(group, failure_keys) for group in overview.failures],
@@ -155,10 +160,10 @@ class StatusReportSection:
 
 
 def build_report_sections(
-    overview: Overview, reruns: list[ReclaimedJob], paused: Sequence[LimitStatus] = ()
+    overview: Overview, reruns: list[ReclaimedJob], held: Sequence[LimitStatus] = ()
 ) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
-    yield _build_problem_section(overview, paused)
+    yield _build_problem_section(overview, held)
     yield from _build_queue_sections(overview)
     for title, job in (
         ("LONGEST RUNNING", overview.longest_running),
@@ -182,7 +187,7 @@ def _format_heading(title: str, summary: str) -> str:
     return f"{title}  {summary}"
 
 
-def _build_problem_section(overview: Overview, paused: Sequence[LimitStatus]) -> StatusReportSection:
+def _build_problem_section(overview: Overview, held: Sequence[LimitStatus]) -> StatusReportSection:
     rows = [
         (str(problem.severity.label), escape_unprintable(f"{problem.text} -> {problem.hint}"))
         for problem in overview.problems
@@ -193,10 +198,14 @@ def _build_problem_section(overview: Overview, paused: Sequence[LimitStatus]) ->
         if queue.health == QueueHealth.PAUSED:
             text = f"Queue {queue.name}: {queue.reason}"
             rows.append((str(queue.health.label), escape_unprintable(text)))
-    for limit in paused:
-        left = format_duration(limit.paused_for or timedelta(0))
-        text = f"Limit {limit.key}: paused by job {limit.paused_by_job_id}, resumes in {left}"
-        rows.append((str(QueueHealth.PAUSED.label), escape_unprintable(text)))
+    for limit in held:
+        if left := limit.paused_for:
+            text = f"Limit {limit.key}: paused by job {limit.paused_by_job_id}, resumes in {format_duration(left)}"
+            rows.append((str(QueueHealth.PAUSED.label), escape_unprintable(text)))
+        if left := limit.in_debt_for:
+            text = f"Limit {limit.key}: spend() has left a debt that lasts {format_duration(left)}"
+            text += " -> if a cost was wrong, forgive it with `pgqueue queues resume-limit`"
+            rows.append((str(QueueHealth.BUSY.label), escape_unprintable(text)))
     return StatusReportSection(heading=heading, rows=_truncate_rows(rows, MAX_ROWS))
 
 

@@ -48,11 +48,12 @@ def explain_repeated_claims(
     """Return sentences that explain why a job was claimed more than once, if it was.
 
     They say how each earlier attempt ended, and mention updates that were rejected because a worker had lost
-    its lease. Failures and postponements alone need no explanation, because the timeline lists them.
+    its lease. Waits, failures and postponements alone need no explanation, because the timeline lists them.
     """
     claims, postponed = records.job.generation, AttemptStatus.UNKNOWN_TASK
     # The timeline's count of postponements includes the latest claim, so this one must too.
     earlier_attempts = [each for each in attempts if each.generation < claims or each.outcome == postponed]
+    earlier_attempts = [each for each in earlier_attempts if each.outcome != AttemptStatus.WAITED]
     if all(
         each.outcome in (AttemptStatus.FAILED, postponed) and not each.rejections for each in earlier_attempts
     ):
@@ -66,7 +67,8 @@ def explain_repeated_claims(
             clause for attempt in listed_attempts for clause in _explain_attempt(records, attempt)
         )
         all_started = len(attempts) == claims and all(
-            _has_task_code_started(records, attempt) for attempt in attempts
+            _has_task_code_started(records, each) and each.outcome != AttemptStatus.WAITED
+            for each in attempts
         )
         parts: dict[str, JobHistoryMessageValue] = {"count": format_number(claims), "why": clauses}
         if len(earlier_attempts) > MAX_LISTED_REASONS:
@@ -98,7 +100,7 @@ def explain_why_job_was_requeued(
     job = records.job
     if job.state not in WAITING_STATES or (job.postponement_id and records.can_view_events):
         return ()
-    if attempts:
+    if attempts and attempts[-1].outcome != AttemptStatus.WAITED:
         clauses = tuple(_explain_attempt(records, attempts[-1]))
         return (build_message(_("Waiting to run again: {why}."), why=clauses),)
     clauses = tuple(_describe_changes_between_claims(records, job.generation))

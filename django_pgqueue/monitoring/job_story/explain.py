@@ -6,7 +6,7 @@ The admin's job page and `pgqueue jobs explain` both display the result of `get_
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -30,10 +30,10 @@ from ...policies.prerequisites import find_failed_prerequisites
 from ...redaction import redact_secrets
 from ..counts import OCCUPIES_LIMIT, CappedCount, count_rows
 from ..keys import mask_job_keys
-from ..limits import LimitStatus, fetch_limit_settings, fetch_paused_limits
+from ..limits import IS_PAUSED, LimitStatus, fetch_held_limits, fetch_limit_settings
 from ..stalls import EXPECTED_START_DELAY
 from ..workers import fetch_workers
-from .answers import fetch_shown_answers
+from .answers import describe_missing_answers, describe_waits, fetch_shown_answers, iter_saved_work_entries
 from .earlier_attempts import explain_repeated_claims, explain_why_job_was_requeued
 from .history import (
     AttemptRecord,
@@ -84,6 +84,7 @@ class JobHistory:
         last_failure: The timeline entry of the most recent failure, unless a later attempt has succeeded.
         attempts: The most recent attempts, oldest first.
         entries: The most recent timeline entries, oldest first.
+        answers: The result of `fetch_shown_answers()`.
         prerequisites: The jobs that this job depends on, if any.
         workflow_id: The ID of the job's workflow, if it has other jobs.
         workflow_counts: The number of that workflow's jobs in each state.
@@ -107,6 +108,7 @@ class JobHistory:
     last_failure: HistoryEntry | None
     attempts: tuple[AttemptRecord, ...]
     entries: tuple[HistoryEntry, ...]
+    answers: Sequence[Any]
     prerequisites: PrerequisiteOrDependentList | None
     workflow_id: int | None
     workflow_counts: Counter[str]
@@ -147,6 +149,7 @@ def get_job_history(
     retry_refusal = _describe_retry_refusal(job, using)
     workflow_id = job.pk if job.starts_workflow else job.workflow_id
     limit_key = job.limit_key and mask_job_keys([(job.pk, job.limit_key)], using=using, redact=redact)[0]
+    answers = fetch_shown_answers(job, redact, using=using)
     return JobHistory(
         job_id=job.pk,
         task=job.task,
@@ -158,7 +161,8 @@ def get_job_history(
         if job.state in WAITING_STATES
         else None,
         state_summary=(
-            *explain_current_job_state(records, prerequisites, limit_key, using, redact),
+            *explain_current_job_state(records, prerequisites, limit_key, answers, using),
+            *describe_missing_answers(records, answers, using),
             *_describe_limits_paused_by(job, using, redact),
             *filter(None, [retry_refusal]),
         ),
@@ -171,7 +175,10 @@ def get_job_history(
         if records.failures and not has_recovered
         else None,
         attempts=attempts,
-        entries=build_history_entries(records, attempts),
+        entries=build_history_entries(
+            records, attempts, iter_saved_work_entries(job, answers, redact, using)
+        ),
+        answers=answers,
         prerequisites=prerequisites,
         workflow_id=workflow_id,
         workflow_counts=Counter() if workflow_id is None else count_workflow_jobs(workflow_id, using),
@@ -187,8 +194,8 @@ def explain_current_job_state(
     records: JobHistoryRecords,
     prerequisites: PrerequisiteOrDependentList | None,
     shown_key: str | None,
+    answers: Sequence[Any],
     using: str,
-    redact: Callable[[Any], Any],
 ) -> tuple[JobHistoryMessage, ...]:
     """Describe the job's current state, starting with the prerequisite, pause or limit that holds it."""
     job = records.job
@@ -198,7 +205,7 @@ def explain_current_job_state(
     elif job.state == State.BLOCKED and shown_key is not None:
         sentences = list(_describe_blocking_limit(job, shown_key, using))
     else:
-        sentences = list(_describe_waits(job, using, redact)) or list(_describe_job_state(records, using))
+        sentences = list(describe_waits(job, answers)) or list(_describe_job_state(records, using))
     if job.is_queue_paused and job.state in WAITING_STATES:
         pauses = list(_describe_queue_pauses(job, using))
         is_due = blocker is None and job.run_after <= job.clock
@@ -206,21 +213,10 @@ def explain_current_job_state(
     return (*_describe_postponement(records), *sentences)
 
 
-def _describe_waits(job: HistoryJob, using: str, redact: Callable[[Any], Any]) -> Iterator[JobHistoryMessage]:
-    if job.state == State.SCHEDULED and job.run_after > job.clock:
-        for wait in fetch_shown_answers(job, redact, using=using, deadline__gt=job.clock):
-            template = _("Waiting for an answer to {key} until {at}.")
-            if wait.sent_at is not None:
-                template = _(
-                    "The answer to {key} has arrived; waiting for a worker to mark the job as ready."
-                )
-            yield build_message(template, key=wait.shown_key, at=wait.deadline)
-
-
 def _describe_limits_paused_by(
     job: HistoryJob, using: str, redact: Callable[[Any], Any]
 ) -> Iterator[JobHistoryMessage]:
-    for limit in fetch_paused_limits(paused_by_job_id=job.pk, using=using, redact=redact):
+    for limit in fetch_held_limits(IS_PAUSED & Q(paused_by_job_id=job.pk), using=using, redact=redact):
         yield build_message(
             _("This job has paused the limit {limit}, which resumes in {time}."),
             limit=ModelObjectReference(model_name="limitstate", key=limit.key),

@@ -33,7 +33,7 @@ from ...constants import (
 from ...db.sql import LACKS_RESULT
 from ...formatting import clamp_datetime_for_display, format_choice, format_duration, format_number
 from ...jobs.late_results import build_death_failures
-from ...models import Answer, Event, Failure, Job, Prerequisite, Queue, Rejection
+from ...models import Answer, Effect, Event, Failure, Job, Prerequisite, Queue, Rejection
 from ...models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ...models.fields import TextArrayField
 from ...models.querysets import (
@@ -92,6 +92,7 @@ if TYPE_CHECKING:  # Django would register a real subclass as another model.
         queue_concurrency: int | None
         has_needs: bool
         has_answers: bool
+        has_steps: bool
         starts_workflow: bool
         known_headers: dict[str, object]
         child_ids: list[int]
@@ -153,6 +154,7 @@ class AttemptStatus(TextChoices):
     LOST = "lost", gettext_lazy("lease expired")
     RELEASED = "released", gettext_lazy("released")
     SNOOZED = "snoozed", EventKind.SNOOZED.label
+    WAITED = "waited", gettext_lazy("began to wait for an answer")
     CONFLICT = "conflict", EventKind.CONFLICT.label
     UNKNOWN_TASK = "unknown_task", EventKind.UNKNOWN_TASK.label
     EXPIRED = "expired", EventKind.EXPIRED.label
@@ -299,6 +301,7 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
         has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
         has_answers=Exists(Answer.objects.filter(job=OuterRef("pk"))),
+        has_steps=Exists(Effect.objects.filter(job=OuterRef("pk"))),
         known_headers=JSONObject(
             **{name: F(f"headers__{name}") for name in (EXTERNAL_ID_HEADER, PARENT_JOB_HEADER)}
         ),
@@ -522,7 +525,7 @@ def _get_recorded_outcome(records: JobHistoryRecords, generation: int) -> _Outco
         return status, failure.created_at
     if event := get_attempt_end_event(records, generation):
         status = AttemptStatus.REVOKED if event.kind == EventKind.LEASE_REVOKED else AttemptStatus(event.kind)
-        return status, event.created_at
+        return AttemptStatus.WAITED if event.is_wait else status, event.created_at
     return None
 
 
@@ -551,15 +554,16 @@ class _Rank(IntEnum):
     OMITTED_ATTEMPTS = auto()
     FAILURE_OR_EVENT = auto()
     CLAIM = auto()
+    SAVED_WORK = auto()
     CANCEL_REQUEST = auto()
     FINISH = auto()
     REJECTED_WRITE = auto()
 
 
 def build_history_entries(
-    records: JobHistoryRecords, attempts: Sequence[AttemptRecord]
+    records: JobHistoryRecords, attempts: Sequence[AttemptRecord], others: Iterable[HistoryEntry] = ()
 ) -> tuple[HistoryEntry, ...]:
-    """Merge the job's claims, failures, rejected writes and events into a timeline, oldest first.
+    """Merge the job's claims, failures, rejected writes, events and `others` into a timeline, oldest first.
 
     A claim with no recorded time is placed after the last failure or event of the previous attempt.
     """
@@ -593,6 +597,7 @@ def build_history_entries(
     for event in records.events:
         entry = _build_event_entry(event, last_postponed.get(event.generation))
         entries.append((event.created_at, _Rank.FAILURE_OR_EVENT, event.generation, entry))
+    entries += [(each.at or job.enqueued_at, _Rank.SAVED_WORK, 0, each) for each in others]
     for write in records.rejections:
         entries.append((write.created_at, _Rank.REJECTED_WRITE, write.pk, _build_rejected_write_entry(write)))
     if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
@@ -706,7 +711,7 @@ def _build_rejected_write_entry(rejection: Rejection) -> HistoryEntry:
 
 
 def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> HistoryEntry:
-    label = format_choice(EventKind, event.kind)
+    label = AttemptStatus.WAITED.label if event.is_wait else format_choice(EventKind, event.kind)
     title = _("%(what)s, generation %(generation)s") % {
         "what": capfirst(label),
         "generation": event.generation,
@@ -722,7 +727,7 @@ def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> Histo
         at=event.created_at,
         category="cancelled" if event.kind == EventKind.CANCEL_REQUESTED else "plain",
         title=title,
-        detail=event.note_start,
+        detail="" if event.is_wait else event.note_start,
         worker=event.actor,
     )
 

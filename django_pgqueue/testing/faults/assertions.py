@@ -286,8 +286,8 @@ class IdempotencyChecker:
 
 _DUPLICATE_WRITE_HINT = (
     "Put all writes in one `with context.complete():` block, which commits them atomically with the job's "
-    "completion. Alternatively, make them repeatable: use get_or_create() with a unique constraint, or "
-    "update() with a fixed value."
+    "completion, or commit an earlier step with `context.fence_once()`. Alternatively, make them repeatable: use "
+    "get_or_create() with a unique constraint, or update() with a fixed value."
 )
 _MISSING_WRITE_HINT = (
     "The missing write comes after a commit that completes the job or makes the next attempt skip the work. "

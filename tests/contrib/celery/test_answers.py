@@ -41,6 +41,14 @@ def test_autoretry_repeats_neither_a_timeout_nor_a_mistake(shop: Site, key: str,
     assert shop.events(key) == ["run 0"]
 
 
+def test_manual_retry_after_a_timeout_takes_the_late_answer(shop: Site, key: str) -> None:
+    shop.run("give_up.apply_async([key, key], task_id=key).id", key=key)
+    (job,) = shop.wait_for_jobs(key)
+    assert shop.run("send_answer(key, 'late'), bool(operations.retry(job))", key=key, job=job.id)[1]
+    assert [job.state for job in shop.wait_for_jobs(key)] == ["done"]
+    assert shop.wait_for_result(key) == ("SUCCESS", "late")
+
+
 def test_task_can_retry_with_other_arguments_after_a_timeout(shop: Site, key: str) -> None:
     shop.run("send_answer(key + '-2', 'yes')", key=key)
     assert shop.call("ask_again.delay(key)", key=key) == ("SUCCESS", "yes")

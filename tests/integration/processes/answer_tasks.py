@@ -1,11 +1,13 @@
 """The tasks of test_answers.py."""
 
 import asyncio
+import os
+import signal
 from datetime import timedelta
 
-from django.db import connection
+from django.db import connection, transaction
 
-from django_pgqueue import JobContext, task
+from django_pgqueue import Backoff, JobContext, task
 
 from .notes import FILES, note, wait_for_gate
 
@@ -82,3 +84,17 @@ def select_schema_before_each_query(context: JobContext) -> None:
         context.once("step", int)
         with context.complete():
             pass
+
+
+@task(takes_context=True, backoff=Backoff(base=timedelta(milliseconds=1)))
+def grant_and_die(context):
+    """Die before the commit in the first attempt, and right after it in the second."""
+
+    def die():
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def grant():
+        connection.cursor().execute("INSERT INTO credits DEFAULT VALUES")
+        return die() if context.attempt == 1 else transaction.on_commit(die)
+
+    context.fence_once("credit", grant)

@@ -48,6 +48,13 @@ async def aspend_and_skip_errors(context: JobContext, cost: float) -> None:
     await asyncio.gather(aspend.func(context, cost), context.aspend(API, cost), return_exceptions=True)
 
 
+@task(takes_context=True)
+def spend_and_hang(context: JobContext) -> None:
+    context.spend(API)
+    note("spent", job=context.job_id, remaining=context.remaining.total_seconds())
+    wait_for_gate("never")
+
+
 @task()
 def throttle() -> None:
     raise Snooze(timedelta(hours=1), pause_limit=API)
@@ -58,7 +65,8 @@ def agent(context: JobContext, how: str) -> int:
     """Save one more value in each of four attempts, and then end the attempt in the given way."""
     if context.attempt == 5:
         return context.attempt
-    context.once(f"step-{context.attempt}", int)
+    for number in range(context.attempt):
+        context.once(f"step-{number}", int)
     note("saved", job=context.job_id)
     if how == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
@@ -71,7 +79,8 @@ def agent(context: JobContext, how: str) -> int:
 async def aagent(context: JobContext, how: str) -> int:
     if context.attempt == 5:
         return context.attempt
-    await context.aonce(f"step-{context.attempt}", int)
+    for number in range(context.attempt):
+        await context.aonce(f"step-{number}", int)
     raise ConnectionError
 
 

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from django_pgqueue import chain, send_answer
+from django_pgqueue.jobs.answers import SEND_ANSWER
 from testproject.lab.pgbouncer import PGBOUNCER, PgBouncer
 from testproject.lab.target import Target
 from tests.support.commands import run_health
@@ -15,6 +16,7 @@ from . import answer_tasks, tasks
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.parametrize("pool", ["processes", "threads"])
 @pytest.mark.parametrize(
     "route",
@@ -41,6 +43,20 @@ def test_one_slot_serves_jobs_that_time_out_and_are_answered(harness: ProcessHar
         harness.assert_consistent()
 
 
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_answers_in_an_open_transaction_do_not_starve_newer_jobs(harness: ProcessHarness, pool) -> None:
+    keys = [f"key-{number}" for number in range(40)]  # Checking each every second would take two slots.
+    with harness.connect() as sender, sender.transaction():
+        for key in keys:
+            sender.execute(SEND_ANSWER, [key, "1"])
+            harness.enqueue(answer_tasks.wait_a_week.module_path, key)
+        newer = harness.enqueue("noop")
+        harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
+        harness.wait_state(newer, "done")
+    harness.wait_all_done(41)
+
+
 def test_batch_worker_leaves_a_waiting_job_and_runs_an_answered_one(harness: ProcessHarness) -> None:
     job_id = int(answer_tasks.wait_a_week.enqueue("a").id)
     for state in ("scheduled", "done"):
@@ -62,6 +78,7 @@ def test_long_waits_raise_no_alert(harness: ProcessHarness) -> None:
     assert status == 0, line
 
 
+@pytest.mark.nightly_variants
 @pytest.mark.threads
 @pytest.mark.parametrize(
     "make_calls", [answer_tasks.amake_calls, answer_tasks.make_calls], ids=["async", "sync"]

@@ -31,8 +31,8 @@ def env(request: pytest.FixtureRequest, harness: ProcessHarness) -> Iterator[dic
         yield {"PGQUEUE_DATABASE_URL": pooler.target.url}
 
 
-def add_debt(harness: ProcessHarness) -> None:
-    harness.sql("INSERT INTO django_pgqueue_limitstate (key, tokens) VALUES ('quota-api', %s)", -DEBT)
+def add_debt(harness: ProcessHarness, tokens: int = DEBT) -> None:
+    harness.sql("INSERT INTO django_pgqueue_limitstate (key, tokens) VALUES ('quota-api', %s)", -tokens)
 
 
 def wait_for_bookings(harness: ProcessHarness, number: int) -> None:
@@ -41,6 +41,7 @@ def wait_for_bookings(harness: ProcessHarness, number: int) -> None:
     harness.wait(lambda: harness.count("django_pgqueue_limitstate", "tokens < %s", most) == 1, harness.logs)
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_workers_share_the_rate(harness: ProcessHarness, pool: str, env: dict[str, str]) -> None:
     for _ in range(2):
@@ -55,6 +56,7 @@ def test_workers_share_the_rate(harness: ProcessHarness, pool: str, env: dict[st
     assert harness.count("django_pgqueue_job", "generation > 1") == 0
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_pause_holds_bookings_until_it_is_cleared(
     harness: ProcessHarness, pool: str, env: dict[str, str]
@@ -69,6 +71,7 @@ def test_pause_holds_bookings_until_it_is_cleared(
     harness.wait_note("spent", count=2)
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_cancellation_interrupts_the_wait(harness: ProcessHarness, pool: str) -> None:
     add_debt(harness)
@@ -82,6 +85,7 @@ def test_cancellation_interrupts_the_wait(harness: ProcessHarness, pool: str) ->
     assert not harness.notes("spent")
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_timeout_interrupts_the_wait_and_adds_no_debt(harness: ProcessHarness, pool: str) -> None:
     add_debt(harness)
@@ -95,6 +99,35 @@ def test_timeout_interrupts_the_wait_and_adds_no_debt(harness: ProcessHarness, p
     assert harness.count("django_pgqueue_limitstate", "tokens = %s", -DEBT) == 1
 
 
+@pytest.mark.nightly_variants
+@pools
+def test_wait_for_a_booked_turn_does_not_count_toward_the_timeout(harness: ProcessHarness, pool: str) -> None:
+    start_worker(harness, pool, 3)
+    add_debt(harness, 100)  # Five seconds.
+    options = {"timeout": timedelta(seconds=2), "timeout_grace": timedelta(0), "max_attempts": 1}
+    jobs = [int(spender.using(**options).enqueue(1).id) for spender in SPENDERS]
+    hanging = int(tasks.spend_and_hang.using(**options).enqueue().id)
+    harness.wait(lambda: harness.states().keys() <= {"done", "failed"}, harness.logs)
+    harness.assert_jobs(jobs, state="done")
+    assert 0 < harness.wait_note("spent", hanging)["remaining"] <= 2
+    assert [kind for _, kind, _ in harness.failures(hanging)] == ["timeout"]
+
+
+@pytest.mark.nightly_variants
+@pools
+def test_sleeping_jobs_book_again_after_the_debt_is_forgiven(harness: ProcessHarness, pool: str) -> None:
+    add_debt(harness)
+    for spender in SPENDERS:
+        harness.enqueue(spender.module_path, 10)
+    start_worker(harness, pool, 2)
+    booked = "rate IS NOT NULL AND tokens < %s + 20 * extract(epoch FROM refilled_at - rule_changed_at)"
+    harness.wait(lambda: harness.count("django_pgqueue_limitstate", booked, -DEBT - 15) == 1, harness.logs)
+    assert operations.resume_limit("quota-api")
+    harness.wait_all_done(2)
+    assert harness.count("django_pgqueue_job", "generation > 1") == 0
+
+
+@pytest.mark.nightly_variants
 @pools
 def test_shutdown_interrupts_the_wait_without_using_an_attempt(harness: ProcessHarness, pool: str) -> None:
     add_debt(harness)
@@ -108,6 +141,7 @@ def test_shutdown_interrupts_the_wait_without_using_an_attempt(harness: ProcessH
     assert harness.count("django_pgqueue_failure") == 0
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_job_with_a_single_attempt_waits_until_the_shutdown_timeout(
     harness: ProcessHarness, pool: str
@@ -132,6 +166,7 @@ def test_waiting_jobs_hold_no_pooled_connection(harness: ProcessHarness) -> None
     assert harness.count("django_pgqueue_job", "state = 'running' AND generation = 1") == 8
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_progress_restores_attempts(harness: ProcessHarness, pool: str, env: dict[str, str]) -> None:
     jobs = [
@@ -149,6 +184,7 @@ def test_progress_counts_if_the_child_then_crashes(harness: ProcessHarness) -> N
     assert [kind for _, kind, _ in harness.failures(job)] == ["crashed"] * 4
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_progress_counts_if_the_job_is_then_terminated(harness: ProcessHarness, pool: str) -> None:
     agent = tasks.agent.using(timeout=timedelta(seconds=2), timeout_grace=timedelta(0), max_attempts=4)
@@ -159,6 +195,7 @@ def test_progress_counts_if_the_job_is_then_terminated(harness: ProcessHarness, 
     assert [kind for _, kind, _ in harness.failures(job)] == ["timeout"]
 
 
+@pytest.mark.nightly_variants
 @pools
 def test_constant_changes_do_not_postpone_a_job_indefinitely(
     harness: ProcessHarness, pool: str, env: dict[str, str]

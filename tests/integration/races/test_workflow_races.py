@@ -18,8 +18,6 @@ from tests.support.concurrency import run_in_lockstep
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-ROUNDS = 1000
-
 
 @task
 def member(number: int) -> int:
@@ -53,15 +51,17 @@ def make_worker_step(leases: list[Lease]) -> Callable[[int], int]:
 
 
 @pytest.mark.slow
-def test_concurrent_prerequisite_completions_unblock_dependent_once() -> None:
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("rounds", [200, 1000])
+def test_concurrent_prerequisite_completions_unblock_dependent_once(rounds: int) -> None:
     with transaction.atomic():
-        for number in range(ROUNDS):
+        for number in range(rounds):
             group(member.s(number), member.s(number)).then(member.s(number)).enqueue()
-    leases = sorted(claim.claim(worker="w", size=ClaimSize(limit=2 * ROUNDS)), key=lambda lease: lease.job_id)
-    assert len(leases) == 2 * ROUNDS
-    replies = run_in_lockstep(ROUNDS, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
-    assert Counter(map(sum, zip(*replies, strict=True))) == {1: ROUNDS}
-    assert Counter(Job.objects.values_list("state", flat=True)) == {"done": 2 * ROUNDS, "ready": ROUNDS}
+    leases = sorted(claim.claim(worker="w", size=ClaimSize(limit=2 * rounds)), key=lambda lease: lease.job_id)
+    assert len(leases) == 2 * rounds
+    replies = run_in_lockstep(rounds, make_worker_step(leases[::2]), make_worker_step(leases[1::2]))
+    assert Counter(map(sum, zip(*replies, strict=True))) == {1: rounds}
+    assert Counter(Job.objects.values_list("state", flat=True)) == {"done": 2 * rounds, "ready": rounds}
 
 
 @pytest.mark.slow

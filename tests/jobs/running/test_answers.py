@@ -167,17 +167,6 @@ def test_only_at_passes_a_deadline_and_the_timeout_is_not_retried() -> None:
     assert len(get_errors(result)) == 1
 
 
-def test_manual_retry_sees_the_same_timeout_despite_a_late_answer() -> None:
-    result = ask.enqueue("a")
-    run_jobs(until_idle=True, at=4 * DAY)
-    send_answer("a", "late")
-    assert operations.retry(result)
-    run_jobs(until_idle=True)
-    assert [error.split(":")[0] for error in get_errors(result)] == [
-        "django_pgqueue.exceptions.AnswerTimeout"
-    ] * 2
-
-
 def test_reminder_is_a_second_wait_whose_retry_sees_the_same_outcomes() -> None:
     result = remind.enqueue()
     run_jobs(until_idle=True, at=DAY + HOUR)
@@ -212,11 +201,11 @@ def test_mocked_clock_passes_a_deadline_and_keeps_an_early_answer(offset, how) -
             run_jobs(raise_errors=True)
 
 
-def test_run_now_keeps_the_deadline() -> None:
+def test_early_replay_keeps_the_deadline() -> None:
     result = start(ask, "a")
     move_back(DAY)
     deadline = Answer.objects.get().deadline
-    assert operations.run_now(result)
+    assert operations.reschedule(result, timedelta(0))
     assert len(run_jobs(until_idle=True)) == 1
     assert Answer.objects.get().deadline == deadline
     assert deadline <= get_job(result).run_after < deadline + HOUR
@@ -225,7 +214,7 @@ def test_run_now_keeps_the_deadline() -> None:
 def test_retry_during_a_wait_runs_without_at() -> None:
     result = start(ask, "a")
     failures_left["before"] = 1
-    operations.run_now(result)
+    operations.reschedule(result, timedelta(0))
     assert len(run_jobs(until_idle=True)) == 2
 
 
@@ -459,7 +448,7 @@ def test_coroutines_wait_together(how) -> None:
 @pytest.mark.parametrize("has_waited", [False, True])
 def test_open_transaction_of_the_sender_does_not_pin_the_slot(has_waited) -> None:
     result = start(ask, "a") if has_waited else ask.enqueue("a")
-    operations.run_now(result)
+    operations.reschedule(result, timedelta(0))
     with session() as sender, sender.transaction():
         sender.execute(SEND_ANSWER, ["a", "1"])
         assert len(run_jobs(raise_errors=True)) == 1
@@ -479,12 +468,25 @@ def test_open_transaction_of_a_repeated_sender_does_not_delay_a_woken_job() -> N
 
 
 @pytest.mark.django_db(transaction=True)
-def test_earlier_answer_costs_one_statement() -> None:
-    start(ask, "a")
-    send_answer("a")
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
+def test_repeated_answer_neither_writes_nor_locks(isolation) -> None:
+    send_answer("a", 1)
+    with session() as other, transaction.atomic(), connection.cursor() as cursor:
+        other.execute("SELECT FROM django_pgqueue_answer FOR UPDATE")
+        cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation}, READ ONLY")
+        assert send_answer("a", 2) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_replay_reads_the_small_answers_together() -> None:
+    values = {"none": None, "large": "x" * 5000, **{f"key-{number}": number for number in range(20)}}
+    for key, value in values.items():
+        send_answer(key, value)
+    result = start(ask, *reversed(values), "last")
+    send_answer("last")
     with CaptureQueriesContext(connection) as queries:
-        run_jobs()
-    assert sum('"django_pgqueue_answer"."value"' in query["sql"] for query in queries) == 1
+        assert finish(result) == [*reversed(values.values()), None]
+    assert sum('"django_pgqueue_answer"."value"' in query["sql"] for query in queries) == 2
 
 
 @task(takes_context=True)
@@ -522,6 +524,7 @@ def test_answer_is_kept_like_a_failed_job_and_while_its_job_exists(settings) -> 
     start(ask, "earlier", "open")
     start(ask, "late")
     move_back(11 * DAY)
+    Answer.objects.filter(key="late").update(deadline=timezone.now() + DAY)
     send_answer("late")
     Job.objects.filter(payload__args=["earlier", "open"]).update(run_after=F("run_after") + 20 * DAY)
     run_jobs()

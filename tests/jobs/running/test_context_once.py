@@ -190,7 +190,7 @@ BLOCKS = {
 def test_context_once_raises_inside_transaction(once, block, context):
     call = context.once if once == "once" else async_to_sync(context.aonce)
     with (
-        pytest.raises(RuntimeError, match=r"once\('mail'\) inside a transaction.*outside complete"),
+        pytest.raises(RuntimeError, match=r"inside a transaction.*outside complete.*function of fence_once"),
         BLOCKS[block](context),
     ):
         call("mail", pytest.fail)
@@ -207,7 +207,7 @@ def test_context_once_is_allowed_in_test_case_transaction(context):
 
 def test_nested_calls_with_the_same_name_raise_runtime_error(context):
     HOOKS["send"] = lambda: context.once("mail", call_hook)
-    with pytest.raises(RuntimeError, match=r"once\('mail'\) is already in progress for this job"):
+    with pytest.raises(RuntimeError, match=r"once\(\) call is already in progress for this job"):
         context.once("mail", call_hook)
     assert not Effect.objects.exists()
     assert context.once("mail", lambda: context.once("log", lambda: "inner")) == "inner"
@@ -270,6 +270,18 @@ def test_context_once_validates_name_length_before_calling_function(name, contex
     with pytest.raises(ValueError, match="1 to 200 characters"):
         context.once(name, pytest.fail)
     assert context.once("x" * 200, lambda: 1) == 1
+
+
+def test_errors_do_not_quote_the_name(context):
+    HOOKS["send"] = lambda: context.once("hunter2", call_hook)
+    for call in (
+        lambda: context.once("hunter2" * 50, int),
+        lambda: context.once("hunter2", call_hook),
+        transaction.atomic(lambda: context.once("hunter2", int)),
+    ):
+        with pytest.raises((ValueError, RuntimeError)) as caught:
+            call()
+        assert "hunter2" not in str(caught.value)
 
 
 def test_context_once_calls_function_outside_transaction(context):

@@ -1,4 +1,4 @@
-"""In a worker, `once()` saves its value with one statement if the job needs nothing else."""
+"""In a worker, `once()` reads the saved names once, and saves a value with one statement if it needs nothing else."""
 
 from datetime import timedelta
 from unittest import mock
@@ -9,6 +9,7 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobCancelled, LeaseLost
+from django_pgqueue.jobs.running import store
 from django_pgqueue.jobs.running.claimed_job import Phase
 from django_pgqueue.models import Effect, Job
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, only_rejection
@@ -31,6 +32,46 @@ def test_value_is_loaded_and_saved_in_two_statements(context) -> None:
         assert context.once("mail", str, 1) == "1"
     assert [query["sql"].split()[0] for query in queries] == ["SELECT", "INSERT"]
     assert (Effect.objects.get().result, context.claimed_job.phase) == ("1", Phase.RUNNING)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Stop the clock by which the store trusts its ownership. It is in `clock.return_value`."""
+    monkeypatch.setattr(store, "seconds_since_boot", clock := mock.Mock(return_value=1.0))
+    return clock
+
+
+def test_ten_new_steps_take_eleven_statements(context, clock, django_assert_num_queries) -> None:
+    with django_assert_num_queries(11):
+        assert [context.once(f"step-{number}", abs, number) for number in range(10)] == [*range(10)]
+
+
+def test_replay_reads_the_small_values_together(context, clock, django_assert_num_queries) -> None:
+    values = [*range(300), None, "x" * 100_000, "".join(map(str, range(500)))]
+    Effect.objects.bulk_create(
+        Effect(job_id=context.job_id, generation=0, key=f"step-{number}", result=value)
+        for number, value in enumerate(values)
+    )
+    with django_assert_num_queries(3):
+        assert [context.once(f"step-{number}", pytest.fail) for number in range(len(values))] == values
+
+
+@pytest.mark.parametrize("name", ["saved", "new"])
+def test_lost_lease_stops_the_next_step_after_ten_milliseconds(context, clock, name) -> None:
+    Effect.objects.create(job_id=context.job_id, generation=0, key="saved")
+    context.once("first", int)
+    expire_and_reclaim(context.claimed_job.lease)
+    clock.return_value += 0.011
+    with pytest.raises(LeaseLost):
+        context.once(name, pytest.fail)
+
+
+def test_step_cannot_begin_right_after_the_completion(context, clock) -> None:
+    context.once("first", int)
+    with context.complete():
+        pass
+    with pytest.raises(LeaseLost):
+        context.once("second", pytest.fail)
 
 
 def test_value_of_a_reclaimed_job_is_rejected(context) -> None:

@@ -45,7 +45,8 @@ def record_backoff(attempt: int, error: BaseException) -> timedelta:
 @task(takes_context=True, max_attempts=3, backoff=record_backoff)
 def progress_until(context: JobContext, last: int) -> None:
     attempts.append(context.attempt)
-    context.once(f"step-{min(context.attempt, last)}", int)
+    for number in range(min(context.attempt, last)):
+        context.once(f"step-{number}", int)
     assert (context.attempt, context.task_result.task.max_attempts) in ((attempts[-1], 3), (1, 1))
     raise ConnectionError
 
@@ -67,7 +68,8 @@ def save_in_call(context: JobContext, number: int) -> None:
 @task(takes_context=True, max_attempts=2, backoff=record_backoff)
 def progress_in_call(context: JobContext) -> None:
     attempts.append(context.attempt)
-    save_in_call.call(min(context.attempt, 3))
+    for number in range(min(context.attempt, 3)):
+        save_in_call.call(number)
     raise ConnectionError
 
 
@@ -102,6 +104,42 @@ def test_value_of_a_direct_call_is_progress(run) -> None:
     progress_in_call.enqueue()
     run()
     assert attempts == [1, 2, 3, 4]
+
+
+@task(takes_context=True, max_attempts=3, backoff=record_backoff)
+def invoice_new_row(context: JobContext, how: str) -> None:
+    """Each attempt creates a row, whose ID is new."""
+    attempts.append(context.attempt)
+    context.once("first", int)
+    if how == "call":
+        save_in_call.call(len(attempts))
+    else:
+        getattr(context, how)(f"invoice-{len(attempts)}", int)
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("how", ["once", "fence_once", "call"])
+def test_name_that_changes_in_each_attempt_restores_nothing(run, how: str) -> None:
+    invoice_new_row.enqueue(how)
+    run()
+    assert attempts == [1, 2, 3]
+
+
+@task(takes_context=True, max_attempts=2, backoff=record_backoff)
+def progress_backwards(context: JobContext, method: str) -> None:
+    """Go on after a failed step. The steps that succeed later come earlier."""
+    attempts.append(context.attempt)
+    for number in range(4):
+        if number >= 4 - context.attempt:
+            getattr(context, method)(f"step-{number}", int)
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("method", ["once", "fence_once"])
+def test_newest_value_can_be_read_after_the_new_one_is_saved(run, method: str) -> None:
+    progress_backwards.enqueue(method)
+    run()
+    assert attempts == [1, 2, 3, 4, 5]
 
 
 def test_manual_retry_starts_at_the_first_attempt() -> None:

@@ -1,5 +1,7 @@
 """Tests for the bookings of `context.spend()`. `tests/integration/processes` has those for its waits."""
 
+import math
+import time
 from datetime import timedelta
 from typing import Any
 
@@ -68,8 +70,8 @@ def job() -> LocalJob:
 
 def book(job: LocalJob, cost: float, limit: Limit = TOKENS) -> float | None:
     """Return the hours until the booked turn."""
-    seconds = quotas.book_turn(job, limit, cost)
-    return None if seconds is None else round(max(seconds, 0) / 3600, 1)
+    seconds = quotas.book_turn(job, limit, cost) - time.monotonic()
+    return None if seconds == math.inf else round(max(seconds, 0) / 3600, 1)
 
 
 def test_turns_follow_the_order_of_the_bookings(job: LocalJob) -> None:
@@ -115,9 +117,43 @@ def test_snooze_pauses_the_given_limit_even_before_its_first_use(job: LocalJob) 
     assert [book(job, 10), book(job, 1)] == [0, 1]
 
 
-def test_turn_beyond_the_timeout_is_not_booked(job: LocalJob) -> None:
-    job.start(AttemptOptions(timeout=2.5 * 3600))
-    assert [book(job, cost) for cost in (10, 2, 1, 1, 0.25)] == [0, 2, None, None, 2.2]
+def test_turn_beyond_ten_timeouts_is_not_booked(job: LocalJob) -> None:
+    job.start(AttemptOptions(timeout=0.25 * 3600))
+    assert [book(job, cost) for cost in (10, 2, 1, 1, 0.2)] == [0, 2, None, None, 2.2]
+
+
+def test_overlapping_waits_extend_the_timeout_once_and_not_the_duration(job: LocalJob) -> None:
+    job.start(AttemptOptions(timeout=3600))
+    assert [book(job, cost) for cost in (10, 2, 1)] == [0, 2, 3]
+    assert (round(job.seconds_until_timeout / 3600, 1), round(job.elapsed_seconds / 3600, 1)) == (4, 0)
+    assert job.elapsed_seconds >= 0
+
+
+def test_sleeping_job_books_again_only_after_the_debt_is_forgiven(job: LocalJob) -> None:
+    book(job, 100)
+    turn_at = quotas.book_turn(job, TOKENS, 1)
+    assert quotas.book_turn(job, TOKENS, 1, turn_at) == turn_at
+    assert round(LimitState.objects.get().tokens) == -91
+    assert operations.resume_limit("spend-tokens")
+    assert round((quotas.book_turn(job, TOKENS, 1, turn_at) - time.monotonic()) / 3600, 1) == 1
+
+
+@pytest.mark.parametrize("end_pause", [operations.resume_limit, operations.clear_limit])
+def test_ending_a_pause_or_an_override_keeps_the_debt(job: LocalJob, end_pause) -> None:
+    book(job, 100)
+    LimitState.objects.update(paused_until=Now() + HOUR)
+    assert end_pause("spend-tokens")
+    operations.set_limit("spend-tokens", concurrency=0)
+    assert operations.clear_limit("spend-tokens")
+    assert not operations.clear_limit("spend-tokens")
+    assert round(operations.limit_status(["spend-tokens"])[0].in_debt_for / HOUR) == 90
+
+
+def test_resuming_a_limit_without_a_debt_changes_nothing(job: LocalJob) -> None:
+    book(job, 100)
+    LimitState.objects.update(refilled_at=Now() - 95 * HOUR)
+    assert not operations.resume_limit("spend-tokens")
+    assert book(job, 5) == 0
 
 
 def test_job_starts_and_costs_share_a_bucket(job: LocalJob) -> None:

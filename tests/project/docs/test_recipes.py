@@ -12,7 +12,7 @@ from django.db import transaction
 from django.test.utils import isolate_apps
 
 from django_pgqueue import JobResult, JobTimeout, task
-from django_pgqueue.models import Job
+from django_pgqueue.models import Answer, Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from tests.support.harness import ProcessHarness
@@ -29,6 +29,7 @@ ADMINS = ["anna@example.com"]
 
 
 @pytest.mark.slow
+@pytest.mark.nightly_variants
 @pytest.mark.compat
 @pytest.mark.parametrize(
     ("settings", "subject"),
@@ -124,6 +125,16 @@ def test_commands_delete_jobs_with_header(open_page) -> None:
         page.run(through='"tenant": 42')
         assert Job.objects.filter(headers__tenant=42).exists()
     assert not Job.objects.filter(headers__tenant=42).exists()
+
+
+@pytest.mark.django_db
+def test_customers_answers_are_deleted_with_or_without_a_job() -> None:
+    for number, customer in enumerate((42, 42, 420)):  # The second answer's job has been pruned.
+        Answer.objects.create(key=f"customer-{customer}-{number}", job_id=-1 if number == 1 else None)
+    page = (Path(__file__).parents[3] / "docs/recipes/delete-customer-jobs.md").read_text()
+    (code,) = re.findall(r"`(Answer\.objects.*?)`", page)
+    eval(code)
+    assert Answer.objects.get().key == "customer-420-2"
 
 
 def test_job_inserted_with_sql_runs(open_page) -> None:

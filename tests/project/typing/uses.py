@@ -112,6 +112,7 @@ async def valid_usage(context: JobContext) -> None:
     assert_type(await fetch.acall("https://example.org"), bytes)
     assert_type(context.once("size", len, "text"), int)
     assert_type(context.once("mail", mail, 42, copy=True), str)
+    assert_type(context.fence_once("mail", mail, 42, copy=True), str)
     assert_type(await context.aonce("page", download, "https://example.org"), bytes)
     assert_type(await context.aonce("size", len, "text"), int)
     task(schedule=Cron("0 3 * * *", tz="Europe/Berlin", catch_up="all"))(clear.func)
