@@ -10,6 +10,7 @@ from tests.support.interpreter import ROOT
 FORMAT_COMMITS = {
     1: "c39bc8295a2a231d86e1aba1e8f8a8537f9143e5",
     2: "78d1c106bf27f69d0ada3d9f42d1ba77956156be",
+    3: "272038042756da1db1c10498fea406976463b7e2",
 }
 LAST_FORMAT = max(FORMAT_COMMITS)
 # The result of hash_migrations() for the released migrations, so that a checkout without history notices an edit too.
@@ -22,6 +23,14 @@ RELEASED_MIGRATIONS = {
     "0006_limit_pauses": "e5b52ebfb8a78ee10d991607142ab0a47f4b9194719bb1004432abef6c368b03",
     "0007_workflow_id": "16b8ce31b2e086783a543494bf575896db0e9403b91bf19d60120ba6b673bfd4",
     "0008_order_turn_and_workflow_indexes": "203b6d19c95bfa70e3ccd7c7d6ac69826c1e5b641c3f7226e757012ef5883a20",
+    "0009_pending_results": "8fb95e941163d58c3c0b329ea7530430e7f50d30ac0c522e0ccb3afad83ad723",
+    "0010_reset_next_run": "45c51bb41aca6b4977b886bc36f80d763b66ec48cb3c30d8929b892a574f193e",
+    "0011_prerequisite_statistics": "1d6599716d18a8dc8214e1eadf7b0240f5536d189b3c8faa044299ee05e7125e",
+    "0012_identify_old_workflows": "c2cce66d088a05f938e520c41d17918db5c19797d2e3c4a0157a64c3ed729979",
+    "0013_answers": "a80418d69a59d1e2293a4fcfdd89ffc94bbcb1ba5c8e4514f767954c45545bfc",
+    "0014_restored_attempts_and_max_delay": "ec4c64923c9cda0dd1aa2f6f2b1aa0b2d521848a0c1b3014f25dd7c24884fe11",
+    "0015_explicit_burst": "05447da9483603120a23a1e1c080ade8da5b753e8299c746d7eca43bbe7e3476",
+    "0016_record_schedule_zones": "39cec5cc3c13d716a9d165058272b41402e2becd875a4b2e2a83c69ee869e46f",
 }
 
 

@@ -58,8 +58,10 @@ def write_history(site: Deployment) -> dict[str, int]:
     harness.wait(lambda: harness.job(ids["running"])["progress"], harness.logs)
     doomed.kill()
     worker = site.old.start_worker("--queue-name", "default")
-    site.wait_until_finished("queue = 'default' AND id <> ALL (%s)", [ids["scheduled"], ids["over_rate"]])
-    harness.wait_state(ids["scheduled"], "scheduled")
+    scheduled = [ids[name] for name in ("scheduled", "waiting", "reminded", "answered") if name in ids]
+    site.wait_until_finished("queue = 'default' AND id <> ALL (%s)", [*scheduled, ids["over_rate"]])
+    for job_id in scheduled:
+        harness.wait_state(job_id, "scheduled")
     stop_workers(worker)
     site.old.call("history.leave_backlog")
     return ids
@@ -127,9 +129,10 @@ def with_recorded_zone(row: dict[str, Any]) -> dict[str, Any]:
     return {**row, "next_run_zone": row["time_zone"] or "UTC"} if is_unknown else row
 
 
-def test_migrate_keeps_every_value(upgrade: Upgrade) -> None:
+def test_migrate_keeps_every_value(upgrade: Upgrade, stored_format: int) -> None:
     for table, rows in upgrade.rows_before.items():
-        assert upgrade.rows_after[table] == [with_recorded_zone(row) for row in rows], table
+        expected = list(map(with_recorded_zone, rows)) if stored_format < 3 else rows
+        assert upgrade.rows_after[table] == expected, table
 
 
 def test_results_are_readable(upgrade: Upgrade) -> None:
@@ -226,6 +229,16 @@ def test_half_finished_work_continues(site: Deployment, label: str, values: list
 def test_grown_workflow_continues_and_is_undone(site: Deployment, stored_format: int) -> None:
     values = [site.get_values(label) for label in ("grown", "grown_undone")]
     assert values == ([[[5], "attempt 1"], ["undone"]] if stored_format > 1 else [[], []])
+
+
+@pytest.mark.parametrize(
+    ("key", "runners"),
+    [("waiting", "old new"), ("answered", "old new"), ("reminded", "old old new"), ("early", "new new")],
+)
+def test_waiting_job_keeps_its_steps_and_timeouts(site: Deployment, stored_format: int, key, runners) -> None:
+    runners = runners.split() if stored_format > 2 else []
+    assert site.get_runners(key) == runners
+    assert site.get_values(key) == [*["asked"] * (len(runners) - 1), "yes"][: len(runners)]
 
 
 def test_finished_jobs_do_not_run_again(site: Deployment) -> None:

@@ -22,6 +22,7 @@ from . import tasks
 
 CASES = []
 HAS_FORMAT_2 = hasattr(django_pgqueue, "get_workflow")
+HAS_FORMAT_3 = hasattr(django_pgqueue, "send_answer")
 MOMENT = timedelta(milliseconds=200)
 
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 import celery
 
+import django_pgqueue
 from django_pgqueue import Rate, chain, group, operations
 from django_pgqueue.models import Job, Schedule
 
@@ -40,6 +41,12 @@ def begin():
         chain(tasks.grow.s("later"), collect_later.s("grown"), failing).enqueue(
             on_failure=tasks.echo.using(queue_name="later").s("grown_undone", "undone")
         )
+    if cases.HAS_FORMAT_3:
+        results["waiting"] = tasks.wait_for_answer.enqueue("waiting", 3600)
+        results["reminded"] = tasks.wait_for_answer.enqueue("reminded", 0, 3600)
+        results["answered"] = tasks.wait_for_answer.enqueue("answered", 3600)
+        tasks.wait_for_answer.using(queue_name="later").enqueue("early", 3600)
+        django_pgqueue.send_answer("early", "yes")
     operations.cancel(results["cancelled"], by="ada")
     operations.pause_queue("paused", by="ada")
     operations.set_queue_concurrency("paused", 3)
@@ -65,6 +72,8 @@ def begin():
 def leave_backlog():
     """Enqueue every case, and make the schedules due as if the workers had been stopped for years."""
     cases.send_all("stored", "later")
+    if cases.HAS_FORMAT_3:
+        django_pgqueue.send_answer("answered", "yes")
     Schedule.objects.update(next_run_at=datetime(2021, 1, 1, tzinfo=UTC))
 
 
@@ -86,6 +95,8 @@ def resume(ids):
     """Act on the release's jobs as an operator and a website would. Return the ID that a duplicate gets."""
     operations.retry(Job.objects.filter(state="failed"))
     operations.run_now(ids["scheduled"])
+    for key in ("waiting", "reminded"):
+        django_pgqueue.send_answer(key, "yes")
     return int(tasks.echo_unique.enqueue("ready", "duplicate").id)
 
 

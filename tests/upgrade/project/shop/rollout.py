@@ -5,7 +5,7 @@ Each version's worker serves a queue with the version's name.
 
 import django_pgqueue
 from django_pgqueue import chain, operations
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import Job, Schedule
 
 from . import cases, tasks
 
@@ -41,16 +41,24 @@ def create_schedule():
     )
 
 
-def ask(seconds_by_key):
-    return {
-        key: int(tasks.wait_for_answer.enqueue(key, seconds).id) for key, seconds in seconds_by_key.items()
-    }
+def ask(queue, timeouts_by_key):
+    wait = tasks.wait_for_answer.using(queue_name=queue)
+    return {key: int(wait.enqueue(key, *timeouts).id) for key, timeouts in timeouts_by_key.items()}
+
+
+def require_answer(queue, key):
+    return int(tasks.require_answer.using(queue_name=queue).enqueue(key).id)
+
+
+def move_all(queue):
+    operations.move(Job.objects.all(), queue=queue)
+
+
+def retry(job_id, queue):
+    Job.objects.filter(pk=job_id).update(queue=queue)
+    operations.retry(job_id)
 
 
 def answer(*keys):
     for key in keys:
         django_pgqueue.send_answer(key, "yes")
-
-
-def delete(job_id):
-    return bool(operations.delete(job_id))

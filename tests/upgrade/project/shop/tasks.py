@@ -189,8 +189,20 @@ def celery_retry(self, label, **retry_options):
         raise self.retry(countdown=0, **retry_options)
 
 
-@task(takes_context=True, queue_name="new")
-def wait_for_answer(context, key, seconds):
-    """Only the current code can run this."""
+# Answers, which the first two releases lack
+
+
+@task(takes_context=True)
+def wait_for_answer(context, key, *timeouts):
+    """Wait for each of these numbers of seconds in turn, after a step, until there is an answer."""
+    for number, seconds in enumerate(timeouts):
+        context.once(f"ask-{number}", record, key, "asked")
+        if answer := context.receive_answer(key, timeout=timedelta(seconds=seconds), default=None):
+            break
+    record(key, answer or "timeout")
+
+
+@task(takes_context=True)
+def require_answer(context, key):
     context.once("ask", record, key, "asked")
-    record(key, context.receive_answer(key, timeout=timedelta(seconds=seconds), default="timeout"))
+    record(key, context.receive_answer(key, timeout=timedelta(0)))
