@@ -28,6 +28,8 @@ class RunningJob(Protocol):
 
 # The job to which the running code belongs, or None. The executor sets this in each attempt's own context.
 CURRENT_JOB: ContextVar[RunningJob | None] = ContextVar("django_pgqueue_job", default=None)
+# The workers whose jobs run in this process. A thread that a task starts there does not inherit CURRENT_JOB.
+WORKERS_IN_PROCESS: set[str] = set()
 
 
 def reraise_interruption(error: BaseException, *, only_in_task: bool = False) -> None:

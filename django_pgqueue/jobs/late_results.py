@@ -2,8 +2,9 @@
 
 A block that stores no result leaves the job done, with PENDING_RESULT as its result and a time in
 `result_pending_until`. Until that time, readers and later steps treat the job as running. The heartbeat moves the time
-like a lease, and the worker loop replaces the placeholder together with its other outcomes. A placeholder that outlasts
-its time means that the result is lost. `db.sql` has the conditions.
+like a lease. The job's slot replaces the placeholder when the task returns. The worker loop does so if the slot could
+not, or if a lone job has returned None. A placeholder that outlasts its time means that the result is lost. `db.sql`
+has the conditions.
 """
 
 from collections.abc import Sequence

@@ -52,6 +52,7 @@ class FailureGroup:
     `is_open` means that the problem is unresolved, because a job from the 20 newest failures has failed permanently.
     Frequent failures are also open until those jobs have succeeded, and the time since the newest failure is twice
     the longest gap between two. They are frequent if they reach `FAILING_RATE`, or average two for each job.
+    Errors after completion are always open, because nothing retries them.
     """
 
     task: str
@@ -145,7 +146,8 @@ def find_failure_scan_limit(
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at AS at, f.job_id,
            left(f.message, 200) AS message,
-           is_frequent AND statement_timestamp() - f.created_at < 2 * recent.longest_gap
+           recent.kind = '{FailureKind.AFTER_COMPLETION}'
+           OR is_frequent AND statement_timestamp() - f.created_at < 2 * recent.longest_gap
            OR EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = ANY (recent.newest_jobs) AND CASE
                WHEN j.headers ? '{EXTERNAL_ATTEMPT_HEADER}' AND j.result = '"{RETRIED_AS_NEW_JOB}"' THEN (
                    SELECT bool_or(later.id > j.id AND later.task = j.task

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 
 from ..conf import Thresholds
-from ..constants import ALL_QUEUES
+from ..constants import ALL_QUEUES, FailureKind
 from ..db.routing import format_command
 from ..formatting import format_duration, format_number
 from ..tasks.registry import task_providers
@@ -404,13 +404,17 @@ def find_frequent_failure_problems(
             task, cause = quote(group.task or "TASK"), quote(group.exception_class or group.kind)
             filters = f"--state failed --task {task} --exception {cause} --finished-within 1h"
             command = format_command(f"pgqueue jobs retry {filters}", using)
+            hint = _("fix the cause, then retry the failed jobs: %(command)s") % {"command": command}
+            if group.kind == FailureKind.AFTER_COMPLETION:
+                text = _("%(task)s: %(count)s jobs were done, but then failed in the last hour with %(what)s")
+                hint = _("fix the cause, and make up for the work after their commit by hand")
             yield Problem(
                 severity=Severity.WARNING,
                 kind=FAILURES,
                 subject=group.task,
                 text=text
                 % {"task": group.task or _("Unknown task"), "count": group.count_label, "what": group.cause},
-                hint=_("fix the cause, then retry the failed jobs: %(command)s") % {"command": command},
+                hint=hint,
             )
 
 

@@ -2,18 +2,26 @@
 
 from django.utils.translation import gettext_noop
 
-from ..db.sql import fetch_all
+from ..constants import EventKind, FailureKind
+from ..db.sql import LACKS_RESULT, fetch_all
 
 RETRY_REFUSAL = gettext_noop(
     "The on_failure step of its workflow has been enqueued. Enqueue a new workflow instead."
 )
 
 _IS_IN_WORKFLOW = "(j.workflow_id = %(workflow)s OR j.id = %(workflow)s)"
+# Whether a cancellation may have dropped steps that a done job's task was about to return. Both tables have an index on
+# job_id, and OFFSET keeps the planner from reading all their rows instead.
+_WAS_CUT_SHORT = f"""EXISTS (SELECT FROM django_pgqueue_event AS e WHERE e.job_id = j.id AND e.generation = j.generation
+        AND e.kind = '{EventKind.CANCEL_REQUESTED}' OFFSET 0)
+    AND ({LACKS_RESULT} OR EXISTS (SELECT FROM django_pgqueue_failure AS f WHERE f.job_id = j.id
+        AND f.generation = j.generation AND f.kind = '{FailureKind.AFTER_COMPLETION}' OFFSET 0))"""
 
 # Whether any other job of the workflow is unfinished, and whether any is unsuccessful or was deleted. Every job
 # is a prerequisite of the settling job, until it is deleted as done. Uses pgqueue_job_workflow and primary keys.
 READ_WORKFLOW_END = f"""
-    SELECT bool_or(j.state NOT IN ('done', 'failed', 'cancelled')), bool_or(j.state <> 'done') OR EXISTS (
+    SELECT bool_or(j.state NOT IN ('done', 'failed', 'cancelled')),
+           bool_or(j.state <> 'done' OR {_WAS_CUT_SHORT}) OR EXISTS (
         SELECT FROM django_pgqueue_prerequisite AS p WHERE p.job_id = %(id)s
             AND (SELECT n.id FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id) IS NULL)
     FROM django_pgqueue_job AS j WHERE {_IS_IN_WORKFLOW} AND j.id <> %(id)s

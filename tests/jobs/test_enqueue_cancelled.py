@@ -53,11 +53,12 @@ def start_and_cancel(unique_task: Any = export) -> Lease:
 )
 @pytest.mark.parametrize("options", [{}, {"unique_until": "start"}, {"on_duplicate": "replace"}], ids=str)
 def test_request_after_cancellation_of_running_job_runs(enqueue: Callable[[Any], Any], options: Any) -> None:
-    start_and_cancel(export.using(**options))
+    lease = start_and_cancel(export.using(**options))
     result = enqueue(export.using(**options))
     assert not result.existing
     assert enqueue(export.using(**options)).id == result.id
     assert Job.objects.with_unique_key(export.module_path, "report").get().pk == int(result.id)
+    save_outcome_batch([AttemptOutcome.released(lease)])
     assert [attempt.value for attempt in run_jobs()] == ["new"]
 
 
@@ -114,7 +115,7 @@ def test_finished_job_can_be_retried_while_a_job_with_its_key_is_being_cancelled
 
 
 def test_schedule_enqueues_job_while_a_job_with_its_key_is_being_cancelled() -> None:
-    start_and_cancel()
+    lease = start_and_cancel()
     Schedule.objects.create(
         name="export",
         task=export.module_path,
@@ -124,6 +125,7 @@ def test_schedule_enqueues_job_while_a_job_with_its_key_is_being_cancelled() -> 
         overlap="allow",
     )
     Scheduler(using="default").run_once()
+    save_outcome_batch([AttemptOutcome.released(lease)])
     assert [attempt.value for attempt in run_jobs()] == ["new"]
 
 
@@ -132,3 +134,34 @@ def test_immediate_backend_runs_request_after_cancellation_of_running_job(settin
     result = restart.enqueue("old")
     result.refresh()
     assert restart.get_result(result.return_value).return_value == "new"
+
+
+@task(max_attempts=1, expires=timedelta(hours=1))
+def plain_export(text: str) -> str:
+    return text
+
+
+@pytest.mark.parametrize(
+    "unique_task", [export, plain_export.using(unique_key="report")], ids=["task", "using"]
+)
+@pytest.mark.parametrize("end", ["stops", "loses its lease"])
+def test_new_job_waits_for_the_cancelled_job_without_using_an_attempt(unique_task: Any, end: str) -> None:
+    lease = start_and_cancel(unique_task)
+    result = unique_task.enqueue("new")
+    expires_at = row(int(result.id)).expires_at
+    assert not run_jobs().done
+    job = row(int(result.id))
+    assert (job.state, job.attempts, job.expires_at) == ("scheduled", 0, expires_at)
+    if end == "stops":
+        save_outcome_batch([AttemptOutcome.released(lease)])
+    else:
+        expire(lease.job_id)
+    assert [attempt.value for attempt in run_jobs().done] == ["new"]
+
+
+def test_jobs_with_another_key_or_task_do_not_wait_for_a_cancelled_job() -> None:
+    start_and_cancel()
+    export.using(unique_key="other").enqueue("other key")
+    export.using(unique_key=None).enqueue("no key")
+    plain_export.using(unique_key="report").enqueue("other task")
+    assert [attempt.value for attempt in run_jobs()] == ["other key", "no key", "other task"]

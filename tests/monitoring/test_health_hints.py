@@ -66,3 +66,20 @@ def test_exception_option_accepts_a_class_name_but_no_empty_value() -> None:
     with pytest.raises(CommandError, match="--exception must be"):
         retry("pgqueue", "jobs", "retry", "--exception", "")
     assert retry("pgqueue", "jobs", "retry", "--exception", "KeyError") == {expected}
+
+
+@pytest.mark.django_db
+def test_errors_after_completion_are_a_problem_that_no_retry_fixes() -> None:
+    for _ in range(12):
+        job = add_job(task="shop.tasks.a", state="done", finished_at=Now())
+        Failure.objects.create(
+            job=job,
+            generation=1,
+            task=job.task,
+            kind="after_completion",
+            exception_class="shop.Error",
+            created_at=Now() - timedelta(minutes=30),
+        )
+    (problem,) = operations.overview().problems
+    assert problem.text == "shop.tasks.a: 12 jobs were done, but then failed in the last hour with shop.Error"
+    assert "retry" not in problem.hint

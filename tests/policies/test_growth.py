@@ -75,7 +75,7 @@ def completes(context) -> Any:
 
 @task(takes_context=True)
 def returns_late(context, result: Any) -> Any:
-    with context.complete(result):
+    with context.complete(*result):
         pass
     return echo.s(2)
 
@@ -153,7 +153,7 @@ def test_lone_job_starts_a_workflow() -> None:
     assert get_workflow(result.id).counts.total() == Job.objects.count() == 15
 
 
-@pytest.mark.parametrize(("result", "received"), [(None, 2), ("saved", "saved")])
+@pytest.mark.parametrize(("result", "received"), [([], 2), (["saved"], "saved"), ([None], None)])
 def test_workflow_returned_after_complete_is_enqueued_and_reported(run, result, received, caplog) -> None:
     results = returns_late.s(result).then(summary.s()).enqueue()
     run()
@@ -306,7 +306,7 @@ def test_returned_group_must_not_exceed_the_maximum_of_dependencies(monkeypatch)
 
 
 def test_step_that_was_unblocked_before_a_late_workflow_keeps_its_result() -> None:
-    results = returns_late.s("saved").then(summary.s()).enqueue()
+    results = returns_late.s(["saved"]).then(summary.s()).enqueue()
 
     def unblock_first(execute: Any, sql: str, *args: Any) -> Any:
         if sql == growth.LOCK_GROWTH:

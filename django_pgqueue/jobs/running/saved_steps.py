@@ -22,6 +22,7 @@ from .local_job import LocalJob
 from .reconnect import retry_while_database_unavailable, return_pooled_connection
 from .transactions import require_autocommit
 
+ONCE_VALUE_LABEL = "the return value of the once() function"
 STEP_IN_PROGRESS = (
     "An equal once() call is already in progress for this job, in an outer call or on another thread, so the side"
     " effect would run twice. Use a different name for each side effect, or remove the inner once()."
@@ -79,7 +80,7 @@ def save_step(job: LocalJob, name: str, value: Any) -> Any:
     """Save the value of a side effect that has happened, and return the value after a round trip through JSON."""
     if job.is_process_exiting:  # The function may have caught the interruption and skipped its work.
         raise_if_ended_by_shutdown(job)
-    text = job.encode_result(value, "the return value of the once() function")
+    text = job.encode_result(value, ONCE_VALUE_LABEL)
     write_side_effect_result(job, name, text)
     return decode_result(text)
 

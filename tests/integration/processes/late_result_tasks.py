@@ -4,6 +4,7 @@ import os
 from datetime import timedelta
 
 from asgiref.sync import sync_to_async
+from django.db import connection
 
 from django_pgqueue import group, task
 
@@ -19,6 +20,8 @@ def continue_after_block(context, action):
     if action == "quick":
         return context.job_id
     wait_for_gate("resume")
+    if action == "none":
+        return None
     if action == "crash":
         os._exit(3)
     return group(member.s(1), member.s(2)).then(member.s(3)) if action == "workflow" else 7
@@ -34,6 +37,14 @@ def time_out_after_block(context):
     with context.complete():
         pass
     wait_for_gate("never")
+
+
+@task(takes_context=True, timeout=timedelta(seconds=1), timeout_grace=timedelta(seconds=0.1))
+def return_over_a_hanging_connection(context):
+    with context.complete():
+        pass
+    connection.execute_wrappers.append(lambda *args: wait_for_gate("never"))
+    return 7
 
 
 def enqueue_chain(step):

@@ -1,5 +1,6 @@
 """Tasks whose limit keys are ordered, are paused or take turns."""
 
+import time
 from datetime import timedelta
 
 from django_pgqueue import JobContext, Retry, Snooze, task
@@ -67,3 +68,23 @@ def import_orders(context: JobContext, tenant: str, number: int) -> None:
 def enqueue_imports(tenants: str, count: int) -> None:
     """Enqueue `count` jobs for each letter."""
     import_orders.enqueue_many([(tenant, number) for number in range(count) for tenant in tenants])
+
+
+@task(limit="{endpoint}", ordered=True)
+def deliver_slowly(endpoint: str, number: int) -> None:
+    """Record when the job starts and ends."""
+    note("delivery", endpoint=endpoint, number=number)
+    time.sleep(0.01)
+    note("delivery", endpoint=endpoint, number=number)
+
+
+@task(unique_key="export")
+def export(name: str) -> None:
+    """Clean up slowly after a cancellation."""
+    note("export", step=f"start {name}")
+    try:
+        wait_for_gate(name)
+    finally:
+        note("export", step=f"clean {name}")
+        wait_for_gate("cleaned")
+        note("export", step=f"end {name}")

@@ -1,5 +1,8 @@
 """With real workers, a result is pending from the end of a `complete()` block until the task returns."""
 
+import os
+import signal
+
 import pytest
 
 from tests.support.harness import LEASE
@@ -8,6 +11,7 @@ from .late_result_tasks import (
     acontinue_after_block,
     continue_after_block,
     enqueue_chain,
+    return_over_a_hanging_connection,
     time_out_after_block,
 )
 
@@ -94,3 +98,28 @@ def test_pending_ends_within_a_lease_of_the_workers_death(harness):
     results[0].wait(timeout=LEASE + 0.5)
     harness.worker()
     assert_lost(harness, results, ["LeaseLost"])
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize(("action", "value"), [("value", 7), ("none", None)])
+@pytest.mark.parametrize("job_task", [continue_after_block, acontinue_after_block])
+def test_returned_value_survives_the_death_of_a_worker_that_has_not_saved_it(
+    harness, job_task, action, value
+):
+    results = enqueue_chain(job_task.s(action))
+    worker = harness.worker("--lease", "600")
+    harness.wait_note("committed")
+    os.kill(worker.pid, signal.SIGSTOP)  # Its children go on.
+    harness.open("resume")
+    assert results[0].wait(timeout=10).return_value == value
+    worker.kill()
+    harness.worker()
+    assert harness.wait_note("collected")["results"] == [value]
+
+
+@pytest.mark.nightly_variants
+@pools
+def test_worker_saves_the_value_if_the_slot_is_terminated_while_it_tries(harness, pool):
+    enqueue_chain(return_over_a_hanging_connection.s())
+    harness.worker("--pool", pool, "--lease", "600")
+    assert harness.wait_note("collected")["results"] == [7]

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.harness import ProcessHarness
 
+from .ordered_tasks import deliver_slowly, export
+
 LIMITED_JOB_FIELDS = {"state": "blocked", "limit_key": "key", "limit_concurrency": 1}
 
 
@@ -194,3 +196,34 @@ def test_keys_take_turns_after_a_worker_is_lost(harness: ProcessHarness, is_kill
     harness.worker(*flags)
     harness.wait_all_done(63)
     assert [note["tenant"] for note in harness.notes("imported")].index("s") < 20
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+@pytest.mark.parametrize("workers", [2, 1])
+def test_new_order_applies_to_the_backlog_and_to_the_jobs_behind_it(harness, pool, workers):
+    calls = [(endpoint, number) for number in range(6) for endpoint in "ab"]
+    for call in calls[:6]:
+        harness.enqueue(deliver_slowly.module_path, *call)
+    deliver_slowly.enqueue_many(calls[6:])
+    for _ in range(workers):
+        harness.worker("--pool", pool, "--concurrency", "8", wait=False)
+    harness.wait_all_done(len(calls))
+    for endpoint in "ab":
+        numbers = [each["number"] for each in harness.notes("delivery") if each["endpoint"] == endpoint]
+        assert numbers == sorted([*range(6)] * 2)
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_unique_job_starts_only_after_the_cancelled_one_has_cleaned_up(harness, pool):
+    harness.worker("--pool", pool, "--concurrency", "2", "--lease", "60")
+    old = export.enqueue("old")
+    harness.wait_note("export")
+    old.cancel()
+    new = export.enqueue("new")
+    harness.wait(lambda: harness.job(int(new.id))["generation"] > 1, "the new job is claimed twice")
+    for gate in ("old", "cleaned", "new"):
+        harness.open(gate)
+    harness.wait_state(int(new.id), "done")
+    assert [each["step"] for each in harness.notes("export")][2:4] == ["end old", "start new"]

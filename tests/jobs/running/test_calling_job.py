@@ -9,6 +9,7 @@ from itertools import count
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.core.management import call_command
 from django.db import connections, transaction
 from django.utils.translation import gettext_lazy
 
@@ -184,20 +185,25 @@ def test_call_that_needs_no_key_accepts_any_argument():
     assert [attempt.value for attempt in run_jobs().done] == [0]
 
 
-def call_with_unstorable_value(context):
+@task
+def call_with_unstorable_value():
     open_client.call()
 
 
-def test_value_that_is_not_json_is_returned_unsaved():
-    run(checkout, "call_with_unstorable_value")
-    (_, first_key, _), (_, key, value) = CALLS
-    assert (key, type(value), Effect.objects.count()) == (first_key, object, 0)
+def test_value_that_is_not_json_fails_the_job_without_a_retry():
+    result = call_with_unstorable_value.enqueue()
+    run_jobs(until_idle=True)
+    result.refresh()
+    assert (result.status, result.attempts, CALLS) == ("FAILED", 1, [])
+    assert "the return value of the once() function" in result.errors[0].traceback
+    open_client.call()  # Outside a job, nothing is saved.
+    assert type(CALLS[0][2]) is object
 
 
 @task(takes_context=True)
 def render(context):
     pdf, pages = context.once("pdf", bytes, b"%PDF"), context.once("pages", Counter, "aab")
-    return f"{pdf!r} {pages.most_common(1)}"
+    return f"{pdf!r} {type(pages).__name__}"
 
 
 @task
@@ -205,9 +211,10 @@ def call_render():
     return render.call()
 
 
-def test_new_value_keeps_type_that_json_lacks():
-    assert run(call_render) == render.call() == "b'%PDF' [('a', 2)]"
-    assert [effect.result for effect in Effect.objects.all()] == [{"a": 2, "b": 1}]
+def test_value_is_converted_and_saved_like_the_jobs_own():
+    assert run(call_render) == "'%PDF' dict"
+    assert [effect.result for effect in Effect.objects.order_by("pk")] == ["%PDF", {"a": 2, "b": 1}]
+    assert render.call() == "b'%PDF' Counter"
 
 
 @task(takes_context=True, transactional=True)
@@ -233,3 +240,45 @@ def call_while_row_is_locked_and_after_completion(context):
 
 def test_call_runs_although_its_value_cannot_be_saved():
     assert run(call_while_row_is_locked_and_after_completion) == 2
+
+
+@task
+def double(number):
+    return 2 * number
+
+
+@task(takes_context=True, backoff=AT_ONCE)
+def call_on_threads(context, how):
+    with ThreadPoolExecutor(1) as thread:
+        if how == "unseen":
+            list(thread.map(charge.call, [1]))
+        elif how == "copied":
+            thread.submit(copy_context().run, charge.call, 1).result()
+            thread.submit(connections.close_all)
+            if context.attempt == 1:
+                raise ConnectionError
+            return CALLS[-1] == CALLS[-2]
+        return [*thread.map(double.call, [1]), thread.submit(use_context.call, "fence", Counted()).result()]
+
+
+class Counted:
+    def count(self):
+        return 3
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_call_on_a_thread_that_cannot_see_its_job_refuses_keys(harness, pool):
+    harness.worker("--pool", pool, "--concurrency", "1", "--lease", "60")
+    unseen, copied, keyless = (call_on_threads.enqueue(how) for how in ["unseen", "copied", "keyless"])
+    assert keyless.wait(timeout=20).return_value == [2, 3]
+    assert copied.wait(timeout=20).return_value is True
+    assert (unseen.wait(timeout=20).status, unseen.attempts) == ("FAILED", 1)
+    assert "copy_context().run" in unseen.errors[0].traceback
+
+
+def test_call_works_again_after_a_worker_in_this_process_has_stopped():
+    call_command("runworker", "--batch", "--pool", "threads")
+    charge.call(1)
+    assert len(CALLS) == 1

@@ -7,7 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.conf import Options
-from django_pgqueue.jobs import finish
+from django_pgqueue.jobs import bulk, finish
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState, Queue
 from django_pgqueue.policies.limits import LimitUnblocker
@@ -15,7 +15,7 @@ from django_pgqueue.worker.attempt.loader import UnimportableTaskTracker
 from django_pgqueue.worker.leases import LeaseRegistry
 from django_pgqueue.worker.loop.claimer import JobClaimer
 from django_pgqueue.worker.loop.dispatcher import Dispatcher
-from django_pgqueue.worker.loop.planning import ClaimAction, ClaimPlan
+from django_pgqueue.worker.loop.planning import NO_CLAIM, ClaimAction, ClaimPlan
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from django_pgqueue.worker.reporter import JobOutcomeReporter
@@ -47,15 +47,23 @@ class DispatcherHarness:
             reporter=reporter,
         )
 
-    def make_outcome(self) -> AttemptOutcome:
+    def make_outcome(self, result: str | None = None) -> AttemptOutcome:
         """Create and claim a job, and give the dispatcher a successful outcome for it."""
         new_job()
         claimed_job = make_claimed_job(claim_one())
         self.registry.add([claimed_job])
-        claimed_job.end(AttemptOutcome.done(claimed_job.lease))
+        claimed_job.end(AttemptOutcome.done(claimed_job.lease, result))
         (outcome,) = self.registry.pop_pending_outcomes()
         self.dispatcher.add_outcomes([outcome], is_stopping=False)
         return outcome
+
+    def save(self) -> list[int]:
+        """Run one of the loop's transactions, and return the IDs of the jobs whose outcomes it has saved."""
+        self.dispatcher.add_outcomes([], is_stopping=False)
+        accepted = self.dispatcher.dispatch(NO_CLAIM).accepted
+        self.dispatcher.handle_accepted_outcomes(accepted)
+        self.dispatcher.handle_unaccepted_outcomes(is_stopping=False)
+        return [job_id for job_id, _, _ in accepted]
 
     def poll(self) -> list[str]:
         """Dispatch a claim for one job, and return the statements that were sent."""
@@ -129,3 +137,26 @@ def test_outcomes_are_saved_in_the_transaction_of_the_next_claim() -> None:
     new_job()
     begin, *statements, commit = harness.poll()
     assert (begin, len(statements), commit) == ("BEGIN", 3, "COMMIT")  # Save, look up the queues, claim.
+
+
+def test_each_transaction_saves_one_batch_and_the_next_follows_without_a_pause(monkeypatch) -> None:
+    monkeypatch.setattr(bulk, "MAX_BATCH_CHARS", 5)
+    harness = DispatcherHarness()
+    ids = [harness.make_outcome('"large"').lease.job_id for _ in range(3)]
+    saved = [harness.save()]
+    assert harness.dispatcher.seconds_until_wakeup == 0
+    saved += [harness.save(), harness.save()]
+    assert sorted(saved) == [[job_id] for job_id in ids]
+    assert (len(harness.registry), harness.dispatcher.seconds_until_wakeup) == (0, None)
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_locked_job_with_a_large_result_does_not_hold_up_the_others(monkeypatch, position) -> None:
+    monkeypatch.setattr(bulk, "MAX_BATCH_CHARS", 5)
+    harness = DispatcherHarness()
+    ids = [harness.make_outcome('"large"').lease.job_id for _ in range(3)]
+    locked = ids.pop(position)
+    with session() as other, other.transaction():
+        other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+        assert sorted(harness.save() + harness.save() + harness.save()) == ids
+    assert harness.save() == [locked]

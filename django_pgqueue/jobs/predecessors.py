@@ -1,0 +1,59 @@
+"""Find the claimed jobs that must not start yet, because an earlier job that their key does not cover comes first.
+
+`jobs.claim` marks their leases, and the executor returns them to the queue. There are two such cases:
+
+- A cancelled job frees its unique key immediately, so that no new request is lost, but its task may still be running.
+- A job that was enqueued before its task became ordered gets its key only after its claim, from `jobs.amend`. A later
+  job may have been claimed at the same time.
+"""
+
+from datetime import timedelta
+
+from ..constants import LIMIT_CHECKED_KEY, ORDERED
+from ..db.sql import fetch_all
+from ..tasks.limits import get_ordered_tasks
+from .lease import Lease
+from .outcomes import AttemptOutcome
+
+# The first waits have no delay, because an earlier job joins its line within milliseconds.
+IMMEDIATE_WAITS = 3
+MAX_WAIT_SECONDS = 5
+
+# Takes no lock. Reads pgqueue_job_running once. A job that another worker is claiming still appears as ready, so for
+# ordered jobs, a bounded part of pgqueue_job_ready before them is read too.
+SELECT_WAITING_JOBS = f"""
+    WITH own AS MATERIALIZED (
+        SELECT id, task, queue, -priority AS place, unique_key, cancel_requested_at,
+               limit_concurrency = {ORDERED} AND task = ANY (%(ordered)s::text[]) AS is_ordered
+        FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[])
+    ), earlier AS MATERIALIZED (
+        SELECT id, task, unique_key, cancel_requested_at IS NOT NULL AND unique_until_start IS NULL AS is_stopping,
+               limit_key IS NULL AND task = ANY (%(ordered)s::text[]) AND NOT payload ? '{LIMIT_CHECKED_KEY}' AS joins
+        FROM (
+            SELECT * FROM django_pgqueue_job WHERE state = 'running' AND lease_until > statement_timestamp()
+            UNION ALL
+            SELECT j.* FROM (SELECT queue, place, max(id) AS id FROM own WHERE is_ordered GROUP BY 1, 2) AS last
+            CROSS JOIN LATERAL (
+                SELECT * FROM django_pgqueue_job WHERE state = 'ready' AND queue = last.queue
+                  AND ((-priority), id) < (last.place, last.id) AND ((-priority), id) > (last.place, last.id - 10000)
+                ORDER BY (-priority) DESC, id DESC LIMIT 100) AS j) AS j
+    )
+    SELECT id FROM own WHERE is_ordered AND id > (SELECT min(id) FROM earlier WHERE joins)
+       OR cancel_requested_at IS NULL AND (task, unique_key) IN (SELECT task, unique_key FROM earlier WHERE is_stopping)
+"""
+
+
+def mark_waiting_jobs(leases: list[Lease], using: str) -> list[Lease]:
+    """Set `must_wait` on the leases of the jobs that cannot start yet. Only unique and ordered jobs cost a query."""
+    ordered = get_ordered_tasks()
+    ids = [lease.job_id for lease in leases if lease.is_unique or (lease.limit_key and lease.task in ordered)]
+    rows = fetch_all(SELECT_WAITING_JOBS, {"ids": ids, "ordered": list(ordered)}, using) if ids else []
+    if waiting_ids := {job_id for (job_id,) in rows}:
+        return [lease._replace(must_wait=lease.job_id in waiting_ids) for lease in leases]
+    return leases
+
+
+def build_waiting_outcome(lease: Lease) -> AttemptOutcome:
+    """Return the outcome that makes a job with `must_wait` try again, without using an attempt."""
+    delay = timedelta(seconds=min(lease.generation - IMMEDIATE_WAITS, MAX_WAIT_SECONDS))
+    return AttemptOutcome.snoozed(lease, delay, "for an earlier job with its key")._replace(keeps_expiry=True)
