@@ -9,7 +9,7 @@
 
 from datetime import timedelta
 
-from ..constants import LIMIT_CHECKED_KEY, ORDERED
+from ..constants import LIMIT_SOURCE_KEY, ORDERED
 from ..db.sql import fetch_all
 from ..tasks.limits import get_ordered_tasks
 from .lease import Lease
@@ -24,11 +24,12 @@ MAX_WAIT_SECONDS = 5
 SELECT_WAITING_JOBS = f"""
     WITH own AS MATERIALIZED (
         SELECT id, task, queue, -priority AS place, unique_key, cancel_requested_at,
-               limit_concurrency = {ORDERED} AND task = ANY (%(ordered)s::text[]) AS is_ordered
+               limit_concurrency = {ORDERED} AND payload ->> '{LIMIT_SOURCE_KEY}' IS DISTINCT FROM 'using' AS is_ordered
         FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[])
     ), earlier AS MATERIALIZED (
         SELECT id, task, unique_key, cancel_requested_at IS NOT NULL AND unique_until_start IS NULL AS is_stopping,
-               limit_key IS NULL AND task = ANY (%(ordered)s::text[]) AND NOT payload ? '{LIMIT_CHECKED_KEY}' AS joins
+               task = ANY (%(ordered)s::text[] || ARRAY(SELECT task::text FROM own WHERE is_ordered))
+                   AND limit_key IS NULL AND NOT payload ? '{LIMIT_SOURCE_KEY}' AS joins
         FROM (
             SELECT * FROM django_pgqueue_job WHERE state = 'running' AND lease_until > statement_timestamp()
             UNION ALL
@@ -43,14 +44,14 @@ SELECT_WAITING_JOBS = f"""
 """
 
 
-def mark_waiting_jobs(leases: list[Lease], using: str) -> list[Lease]:
-    """Set `must_wait` on the leases of the jobs that cannot start yet. Only unique and ordered jobs cost a query."""
-    ordered = get_ordered_tasks()
-    ids = [lease.job_id for lease in leases if lease.is_unique or (lease.limit_key and lease.task in ordered)]
-    rows = fetch_all(SELECT_WAITING_JOBS, {"ids": ids, "ordered": list(ordered)}, using) if ids else []
-    if waiting_ids := {job_id for (job_id,) in rows}:
-        return [lease._replace(must_wait=lease.job_id in waiting_ids) for lease in leases]
-    return leases
+def check_predecessors(leases: list[Lease], using: str) -> list[Lease]:
+    """Clear `must_wait` for the jobs that can start. A claim's statement sets it for every unique or ordered job."""
+    if not (ids := [lease.job_id for lease in leases if lease.must_wait]):
+        return leases
+    # Other tasks can share an ordered limit.
+    rows = fetch_all(SELECT_WAITING_JOBS, {"ids": ids, "ordered": get_ordered_tasks()}, using)
+    waiting_ids = {job_id for (job_id,) in rows}
+    return [lease._replace(must_wait=lease.job_id in waiting_ids) for lease in leases]
 
 
 def build_waiting_outcome(lease: Lease) -> AttemptOutcome:

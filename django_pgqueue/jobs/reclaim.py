@@ -16,7 +16,7 @@ from ..db.connections import atomic_with_short_lock_timeout
 from ..db.errors import is_lock_timeout
 from ..db.routing import get_queue_database
 from ..db.sql import CLAIM_TIME, fetch_all
-from .claim import MAX_PREFETCH_BYTES, NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
+from .claim import EXCLUDE_OWN_LEASES, MAX_PREFETCH_BYTES, NEXT_ATTEMPT, RECORD_CLAIM, fetch_leases
 from .lease import (
     LEASE_COLUMNS,
     Lease,
@@ -27,12 +27,6 @@ from .lease import (
 
 # Restricts a statement to the job IDs in `only_ids`, unless that parameter is NULL.
 JOB_ID_FILTER = "AND (%(only_ids)s::bigint[] IS NULL OR j.id = ANY (%(only_ids)s::bigint[]))"
-
-# Excludes the caller's own leases.
-EXCLUDE_OWN_LEASES = f"""
-          AND (j.id, j.generation, {CLAIM_TIME}) NOT IN (
-              SELECT * FROM unnest(%(held_ids)s::bigint[], %(held_generations)s::bigint[], %(held_claims)s::bigint[]))
-"""
 
 _HAS_EXPIRED_LEASE = "j.state = 'running' AND j.lease_until < statement_timestamp()"
 # Scans all running jobs through pgqueue_job_running, so it runs infrequently. lease_until is not indexed, so

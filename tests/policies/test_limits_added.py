@@ -139,3 +139,13 @@ def test_ordered_job_waits_for_an_older_job_that_another_worker_is_claiming():
     with session() as other, other.transaction():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [old_id])
         assert claim_one().must_wait
+
+
+@pytest.mark.parametrize(
+    "limit", [Limit("line", ordered=True), Limit(lambda: "a", ordered=True, prefix="line:")]
+)
+def test_order_from_using_does_not_wait_for_the_tasks_other_jobs(limit):
+    plain.enqueue()
+    claim_one()
+    plain.using(limit=limit).enqueue()
+    assert len(run_jobs().done) == 1

@@ -115,3 +115,24 @@ def test_worker_without_a_free_slot_fails_exhausted_job_and_updates_the_jobs_tha
     harness.wait_note("job_failed", exhausted)
     harness.open("end")
     harness.wait_state(held, "done")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_claims_that_keep_failing_for_their_size_become_smaller() -> None:
+    succeed.enqueue_many(range(6))
+
+    def fail_large_claim(execute, sql, params, many, context):
+        result = execute(sql, params, many, context)
+        if "generation = j.generation + 1" in sql and context["cursor"].rowcount > 3:
+            context["connection"].connection.close()  # As the worker does after the time limit.
+        return result
+
+    def install(connection, **kwargs):
+        connection.execute_wrappers.append(fail_large_claim)
+
+    connection_created.connect(install)
+    try:
+        run_worker("--pool", "threads", "--concurrency", "6")
+    finally:
+        connection_created.disconnect(install)
+    assert Job.objects.filter(state="done").count() == 6
