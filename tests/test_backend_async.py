@@ -46,7 +46,7 @@ def test_async_view_can_enqueue_and_read_results():
     @async_to_sync
     async def view():
         result = await add.aenqueue(1, 2)
-        many = await add.aenqueue_many([(1, 2), {"one": 3, "two": 4}])
+        many = await add.aenqueue_many([(1, 2), frozendict(one=3, two=4)])
         read = [each async for each in many]
         await result.arefresh()
         again = await add.aget_result(result.id)

@@ -42,7 +42,7 @@ def check_out(context: JobContext) -> None:
 
 
 def test_enqueue_many_passes_items_as_keyword_arguments() -> None:
-    echo.enqueue_many([frozendict(other=1), {"other": 1}])
+    echo.enqueue_many([frozendict(other=1)] * 2)
     assert [attempt.value for attempt in run_jobs().done] == [{"value": None, "other": 1}] * 2
 
 

@@ -85,7 +85,7 @@ def bad_deploy(harness: ProcessHarness, settings: Any, monkeypatch: pytest.Monke
     runs.update(**{name: F(name) - month for name in ("enqueued_at", "last_attempted_at", "finished_at")})
     call_command("pgqueue", "prune", stdout=StringIO())
     assert not runs.exists()
-    export_orders.enqueue_many({"customer_id": 4} if number % 2 else (4,) for number in range(FLOOD))
+    export_orders.enqueue_many(frozendict(customer_id=4) if number % 2 else (4,) for number in range(FLOOD))
     export_orders.enqueue_many(NEIGHBOURS * JOBS_PER_NEIGHBOUR)
     leak_memory.enqueue(420)
     failed = charge.enqueue(4711, "EURO")

@@ -117,7 +117,7 @@ def test_invalid_call_creates_no_job() -> None:
     with pytest.raises(
         TypeError, match=r"^calls\[2\]: plain\(\) got an unexpected keyword argument 'order'$"
     ):
-        send_receipt.enqueue_many([1, (2, True), {"order": 3}])
+        send_receipt.enqueue_many([1, (2, True), frozendict(order=3)])
     assert not Job.objects.exists()
 
 

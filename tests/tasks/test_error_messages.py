@@ -28,7 +28,7 @@ CALLS: dict[str, Callable[[], object]] = {
     ),
     "unsupported dictionary key": lambda: send.enqueue({(SECRET,): 1}),
     "path to an invalid item": lambda: send.enqueue({SECRET: object()}),
-    "path in a bulk call": lambda: send.enqueue_many([{"body": {SECRET: "\x00"}}]),
+    "path in a bulk call": lambda: send.enqueue_many([frozendict(body={SECRET: "\x00"})]),
     "path in a workflow": lambda: chain(send.s({SECRET: object()})).enqueue(),
     "call in place of a step": lambda: group([(send.name, SECRET)]),  # type: ignore[list-item]
     "call in place of a task": lambda: step([send.name, SECRET]),  # type: ignore[arg-type]

@@ -87,7 +87,7 @@ def test_using_rejects_a_key_that_reveals_a_sensitive_argument() -> None:
 
 @pytest.mark.django_db
 def test_every_way_to_enqueue_records_the_sensitive_arguments() -> None:
-    calls = [("a", "hunter2"), {"vault": "b", "phrase": "hunter2"}]
+    calls = [("a", "hunter2"), frozendict(vault="b", phrase="hunter2")]
     unlock.enqueue("a", "hunter2")
     async_to_sync(unlock.aenqueue)("b", phrase="hunter2")
     unlock.enqueue_many(calls)

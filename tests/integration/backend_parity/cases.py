@@ -323,7 +323,7 @@ def a_job_of_a_committed_transaction_runs(name: str) -> Iterator[None]:
 
 @case
 def enqueue_many_runs_every_job(name: str) -> Iterator[None]:
-    results = tasks.echo.enqueue_many([1, (2,), {"value": 3, "key": "k"}])
+    results = tasks.echo.enqueue_many([1, (2,), frozendict(value=3, key="k")])
     yield
     assert [reload_result(result).return_value for result in results] == [1, 2, {"value": 3, "key": "k"}]
 
