@@ -44,4 +44,4 @@ else:
 
 
 def __dir__() -> list[str]:
-    return sorted(__all__)
+    return sorted(__all__) if "django_pgqueue.models" in sys.modules else []  # As in the parent package.
