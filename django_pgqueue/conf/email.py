@@ -4,6 +4,7 @@ The `mail` package and the system checks call this module. In tests, a worker al
 to its child processes.
 """
 
+import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -79,27 +80,25 @@ def _get_smtp_address() -> tuple[str, str]:
 
 
 @cache
-def get_startup_settings() -> tuple[list[str], tuple[str, str], object]:
-    """Return the project's own delivery backends, SMTP address and ALLOWED_HOSTS."""
+def get_startup_settings() -> tuple[list[str], tuple[str, str]]:
+    """Return the project's own delivery backends and SMTP address."""
     paths = [SMTP_BACKEND_PATH]  # A test that replaces TASKS gets this default without choosing it.
     with suppress(AttributeError, LookupError, TypeError):  # The system checks report a malformed TASKS.
         paths += [
             get_raw_backend_options(alias).get("EMAIL_DELIVERY_BACKEND", "") for alias in settings.TASKS
         ]
-    return paths, _get_smtp_address(), settings.ALLOWED_HOSTS
+    return paths, _get_smtp_address()
+
+
+def _is_test_environment_set_up() -> bool:
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def _get_delivery_backend_path() -> str:
     """Return EMAIL_DELIVERY_BACKEND, but never the project's own destination in a test."""
     path = _get_email_option("EMAIL_DELIVERY_BACKEND", SMTP_BACKEND_PATH)
-    own_paths, own_address, own_hosts = get_startup_settings()
-    # Any use of the in-memory backend creates the outbox. The test runner also replaces these two settings, and no
-    # override brings back the project's own list.
-    is_test = hasattr(mail, "outbox") and (
-        _get_deprecated_setting("EMAIL_BACKEND") == LOCMEM_BACKEND_PATH
-        or settings.ALLOWED_HOSTS is not own_hosts
-    )
-    if not is_test or path not in own_paths:
+    own_paths, own_address = get_startup_settings()
+    if not _is_test_environment_set_up() or path not in own_paths:
         return path
     with suppress(ImportError):
         if _get_smtp_address() != own_address and inherits_from(import_string(path), SMTP_BACKEND_PATH):
@@ -116,10 +115,9 @@ def is_addressed_to_admins(recipients: Sequence[str]) -> bool:
 def get_test_email_settings() -> dict[str, Any]:
     """Return the current email settings if a test may have changed them, for `apply_email_settings()`.
 
-    Every test runner creates `mail.outbox`, but so does any use of the in-memory backend. The outbox therefore
-    must not decide by itself where email goes.
+    Django's test cases create `mail.outbox` even if the test runner has not set up the test environment.
     """
-    if not hasattr(mail, "outbox"):
+    if not (_is_test_environment_set_up() or hasattr(mail, "outbox")):
         return {}
     if (mailers := _get_mailers()) is not None:
         return {"MAILERS": mailers}

@@ -9,7 +9,7 @@ import pytest
 from tests.mail.backends import LOCMEM, QUEUED, SMTP
 from tests.mail.smtp_server import MailServer
 
-from .project import Project
+from .project import Project, insert_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat]
 
@@ -126,8 +126,9 @@ def test_worker_in_a_test_sends_no_real_email(project: Project, server: MailServ
     [
         ("django.core.mail.backends.locmem.EmailBackend(alias='other')", 1),
         ("django.test.utils.setup_test_environment()", 0),
+        ("django.test.utils.setup_test_environment(); del django.core.mail.outbox", 0),
     ],
-    ids=["only an outbox", "test environment"],
+    ids=["only an outbox", "test environment", "test without an outbox"],
 )
 def test_children_send_email_as_their_parent_does(
     project: Project, server: MailServer, setup: str, sent: int, preload: str
@@ -203,4 +204,26 @@ def test_outbox_outside_a_test_does_not_divert_email(project: Project, server: M
         locmem.EmailBackend(alias="preview")
         mail.send_mail("Hi", "Text", None, ["ada@example.com"])
     """)
+    assert len(server.envelopes) == 1
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("server", ["EMAIL_BACKEND"], indirect=True)
+@pytest.mark.parametrize("pool", ["processes", "threads", "processes --no-preload"])
+def test_worker_that_previews_a_message_and_assigns_allowed_hosts_sends_email(
+    project: Project, server: MailServer, pool: str
+) -> None:
+    project.append(
+        "mysite/tasks.py",
+        """
+        import django.test.utils
+        from django.conf import settings
+        from django.core.mail.backends import locmem
+
+        settings.ALLOWED_HOSTS = ["shop.example.com"]
+        locmem.EmailBackend(alias="preview")
+        """,
+    )
+    insert_jobs(project, "greet")
+    project.manage("runworker", "--batch", "-c1", "--pool", *pool.split())
     assert len(server.envelopes) == 1
