@@ -5,10 +5,11 @@ from contextvars import ContextVar
 from datetime import datetime, timedelta
 
 from django.db.models import TextChoices
-from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
+
+from .conf import to_local_time
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 # The admin sets a no-break space for each request. Commands and logs would print that as an escape sequence.
@@ -88,8 +89,7 @@ def clamp_datetime_for_display(moment: datetime) -> datetime:
     Values such as `datetime.max`, often used to mean "never", are moved by one day if necessary.
     """
     try:
-        if timezone.is_aware(moment):
-            timezone.localtime(moment)
+        to_local_time(moment)
     except OverflowError:
         return moment + timedelta(days=1 if moment.year == 1 else -1)
     return moment

@@ -6,12 +6,14 @@ The settings for email are in `conf.email`.
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from .. import constants
@@ -452,6 +454,25 @@ def find_celery_transport_setting() -> str | None:
 def has_logging_setting() -> bool:
     """Return whether the project defines `LOGGING`."""
     return bool(settings.LOGGING)
+
+
+def get_default_zone() -> ZoneInfo | None:
+    """Return the zone of TIME_ZONE, which may be None. Python then uses the system's zone, but Django raises."""
+    return timezone.get_default_timezone() if settings.TIME_ZONE else None
+
+
+def ensure_aware(value: datetime) -> datetime:
+    """Return an aware datetime unchanged, and interpret a naive one in the current time zone."""
+    if timezone.is_aware(value):
+        return value
+    return timezone.make_aware(value) if settings.TIME_ZONE else value.astimezone()
+
+
+def to_local_time(value: datetime) -> datetime:
+    """Convert an aware datetime to the current time zone, and return a naive one unchanged."""
+    if timezone.is_naive(value):
+        return value
+    return timezone.localtime(value) if settings.TIME_ZONE else value.astimezone()
 
 
 def is_debug() -> bool:

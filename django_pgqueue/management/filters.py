@@ -10,9 +10,9 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.db.models import Q, TextField
 from django.db.models.functions import Cast, Concat, Now
-from django.utils import timezone
 
 from .. import parsing
+from ..conf import to_local_time
 from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, FailureKind, State, parse_row_id
 from ..db.sql import select_ids
 from ..models import Job
@@ -237,7 +237,7 @@ def parse_future_time(option: str, text: str) -> datetime | timedelta:
     except ValueError as error:
         raise usage_error(f"{option} must be a valid date and time, got {text!r}: {error}.") from None
     if has_passed(end):
-        now = timezone.localtime(datetime.now(UTC))
+        now = to_local_time(datetime.now(UTC))
         raise usage_error(f"{option} must be in the future, got {text!r}. It is now {now:%Y-%m-%d %H:%M %Z}.")
     return end
 

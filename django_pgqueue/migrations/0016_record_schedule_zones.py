@@ -1,8 +1,8 @@
 """Record the time zone of each next run that was computed before schedules had a column for it."""
 
 from django.db import migrations
-from django.utils.timezone import get_default_timezone_name
 
+from django_pgqueue.conf import get_default_zone
 from django_pgqueue.migrations._operations import PostgresSQL
 
 RECORD_ZONES = """
@@ -14,4 +14,4 @@ RECORD_ZONES = """
 class Migration(migrations.Migration):
     dependencies = [("django_pgqueue", "0015_explicit_burst")]
 
-    operations = [PostgresSQL([(RECORD_ZONES, [get_default_timezone_name()])], "")]
+    operations = [PostgresSQL([(RECORD_ZONES, [str(get_default_zone() or "UTC")])], "")]

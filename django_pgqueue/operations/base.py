@@ -6,10 +6,10 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TypeGuard, cast
 
-from django.utils import timezone
 from django.utils.translation import gettext_noop
 
 from ..compat import TaskResult
+from ..conf import ensure_aware
 from ..constants import RUN_AFTER, State, parse_row_id
 from ..db.routing import get_queue_database, require_selected_database
 from ..jobs.results import OperationResult as OperationResult
@@ -206,8 +206,7 @@ def validate_datetime_or_delay(
     if not isinstance(run_after, datetime):
         raise TypeError(f"{name} must be a datetime or a timedelta, not {run_after!r:.100}")
     try:
-        aware = run_after if timezone.is_aware(run_after) else timezone.make_aware(run_after)
-        return aware.astimezone(UTC)
+        return ensure_aware(run_after).astimezone(UTC)
     except OverflowError:
         raise ValueError(
             f"{name} must have a year from 1 to 9999 when converted to UTC, got {run_after!r}."

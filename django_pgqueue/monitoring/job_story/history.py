@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, cast
 from django.db.models import Case, Exists, F, Func, JSONField, OuterRef, Q, QuerySet, TextChoices, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import JSONObject, Left, Now, Right
-from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from ...conf import to_local_time
 from ...constants import (
     ALL_QUEUES,
     EXTERNAL_ID_HEADER,
@@ -220,7 +220,7 @@ def format_history_message_value(part: JobHistoryMessageValue) -> str:
 def format_timestamp(at: datetime, zone: tzinfo | None = None) -> str:
     """Format a datetime in `zone` or the current time zone, including the zone's abbreviation."""
     at = clamp_datetime_for_display(at)
-    return f"{timezone.localtime(at, zone) if timezone.is_aware(at) else at:%Y-%m-%d %H:%M:%S %Z}".rstrip()
+    return f"{at.astimezone(zone) if zone and at.tzinfo else to_local_time(at):%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 class LastArrayItems(Func):
