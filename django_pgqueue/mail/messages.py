@@ -8,7 +8,7 @@ import email.policy
 import json
 import re
 from base64 import b64decode, b64encode
-from copy import deepcopy
+from copy import copy, deepcopy
 from datetime import date, datetime, time
 from email.header import Header, decode_header
 from email.message import Message, MIMEPart
@@ -22,10 +22,11 @@ from typing import Any
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.core.mail import message as django_message
 from django.core.mail.backends import console, locmem, smtp
-from django.utils import timezone
 from django.utils.functional import Promise
 
+from ..conf import ensure_aware
 from ..conf.email import get_max_email_bytes
+from ..current_job import reraise_interruption
 from ..exceptions import InvalidPayload
 from ..normalization import SURROGATE
 from ..serialization import (
@@ -57,7 +58,7 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
     For one of the STANDARD_BACKENDS, raise ValueError if the SMTP backend would. Raise InvalidPayload if a part of
     the message cannot be stored.
 
-    An extra attribute that cannot be stored is left out if `backend_class` is Django's own, which reads none.
+    An extra attribute that cannot be stored is left out if it is a property, or if `backend_class` is Django's own.
     """
     _check_rendering_methods(type(message))
     max_bytes = get_max_email_bytes()
@@ -140,26 +141,33 @@ def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
 
 def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: bool) -> str:
     """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
-    attributes = {
+    inherited = {
         name: value
         for base in reversed(type(message).__mro__)
         if base not in EmailMultiAlternatives.__mro__
         for name, value in vars(base).items()
-        if not (name.startswith("_") or callable(value) or hasattr(value, "__get__"))
-    } | vars(message)
-    # Anymail interprets this in the current time zone, which can be different in the worker.
-    if isinstance(send_at := attributes.get("send_at"), date):
-        send_at = send_at if isinstance(send_at, datetime) else datetime.combine(send_at, time.min)
-        attributes["send_at"] = timezone.make_aware(send_at) if timezone.is_naive(send_at) else send_at
+        if not (name.startswith("_") or callable(value))
+    }
     encoded = {}
-    for name, value in attributes.items():
+    for name, value in (inherited | vars(message)).items():
         is_unset = isinstance(value, type) and value.__name__ == "UNSET"  # Anymail's marker.
         if is_unset or name in _FIELDS | _IGNORED_ATTRIBUTES:
             continue
+        is_property = hasattr(inherited.get(name), "__get__")
         try:
+            if (
+                is_property
+            ):  # On a copy, because what a property caches might not be storable in a later send().
+                value = getattr(copy(message), name)
+            # Anymail interprets this in the current time zone, which can be different in the worker.
+            if name == "send_at" and isinstance(value, date):
+                value = ensure_aware(
+                    value if isinstance(value, datetime) else datetime.combine(value, time.min)
+                )
             encoded[name] = normalize_json(value, name, depth=2, extended_types=True, max_bytes=max_bytes)
-        except InvalidPayload as error:
-            if are_required:
+        except Exception as error:  # A property can raise anything.
+            reraise_interruption(error)
+            if are_required and not is_property:
                 raise InvalidPayload(
                     f"The email's attribute {name} cannot be stored in a job, and the delivering backend may need"
                     " it. Make it plain data, or delete it before you send the message."

@@ -5,6 +5,7 @@ import warnings
 from datetime import UTC, datetime
 from email.message import MIMEPart
 from email.mime.application import MIMEApplication
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,10 @@ from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.core.mail.backends import locmem
 from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
-from django.utils import translation
+from django.utils import timezone, translation
 
 from django_pgqueue.checks import check_production_settings, check_queue_configuration
-from django_pgqueue.exceptions import InvalidPayload
+from django_pgqueue.exceptions import InvalidPayload, JobTimeout
 from django_pgqueue.mail import EmailBackend
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
@@ -159,6 +160,64 @@ class ServiceBackend(locmem.EmailBackend):
 
 
 SERVICE = f"{__name__}.ServiceBackend"
+
+
+@pytest.mark.parametrize("backend", [LOCMEM, SERVICE])
+@pytest.mark.parametrize("decorate", [property, cached_property])
+def test_properties_reach_the_delivering_backend(configure: Any, backend: str, decorate: Any) -> None:
+    class Plain(EmailMessage):
+        content_subtype = "csv"
+
+    class Welcome(Plain):
+        content_subtype = decorate(lambda self: "html")
+        merge_data = decorate(lambda self: {to: {"name": "Ada"} for to in self.to})
+        send_at = decorate(lambda self: datetime(2030, 1, 1))
+        _secret = decorate(lambda self: "hunter2")
+
+    configure(backend)
+    with timezone.override(UTC):
+        delivered = deliver(Welcome(body="<p>Hi</p>", to=TO))
+    assert delivered.message().get_content_type() == "text/html"
+    assert delivered.merge_data == {TO[0]: {"name": "Ada"}}
+    assert delivered.send_at == datetime(2030, 1, 1, tzinfo=UTC)
+    assert not hasattr(delivered, "_secret")
+
+
+@pytest.mark.parametrize("backend", [LOCMEM, SERVICE])
+@pytest.mark.parametrize("decorate", [property, cached_property])
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda self: 1 / 0,
+        lambda self: object(),
+        lambda self: self,
+        lambda self: Job(pk=1),
+        lambda self: Job.objects.all(),
+        lambda self: vars(self).setdefault("_cache", object()),
+    ],
+    ids=["error", "object", "itself", "model instance", "queryset", "own cache"],
+)
+def test_property_that_cannot_be_stored_is_left_out_each_time(
+    configure: Any, backend: str, decorate: Any, read: Any
+) -> None:
+    class Welcome(EmailMessage):
+        extra = decorate(read)
+
+    configure(backend)
+    message = Welcome(to=TO)
+    for _ in range(2):
+        assert not hasattr(deliver(message), "extra")
+        mail.outbox.clear()
+
+
+def test_timeout_in_a_property_is_not_suppressed(queued: None) -> None:
+    class Welcome(EmailMessage):
+        @property
+        def extra(self) -> None:
+            raise JobTimeout
+
+    with pytest.raises(JobTimeout):
+        Welcome(to=TO).send()
 
 
 @pytest.mark.parametrize(("backend", "name"), [(LOCMEM, "user"), (SERVICE, "request"), (SERVICE, "context")])
