@@ -26,6 +26,7 @@ import psycopg
 from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.abc import AdaptContext
+from psycopg.pq import TransactionStatus
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from ..current_job import CURRENT_JOB
@@ -38,7 +39,6 @@ from .driver import (
     execute_raw,
     execute_with_timeout,
     interruptible_query,
-    is_begin_pending,
     read_reply,
 )
 from .sql import OWN_STATEMENT
@@ -162,6 +162,7 @@ class Session:
         needs_reset: Whether a statement was seen that may have left state that the next job must not see.
         needs_setup: Whether a reset has undone the work of Django and of the receivers of `connection_created`.
         has_custom_setting: Whether a job has named a setting that no reset removes. See `names_custom_setting()`.
+        has_policy: Whether a table in the search path has a row-level security policy, or None before a check.
         change: The first words of the statement after which the session may hold state that a new connection would
             lack, or None.
         is_lost: Whether the worker has closed the connection, as it does if the connection stops working.
@@ -178,6 +179,7 @@ class Session:
         # The receivers of `connection_created` have already run, and a pool's next user may need other settings.
         self.needs_reset = self._is_pooled
         self.change: str | None = None
+        self.has_policy: bool | None = None
         self.is_lost = self.is_used = self.needs_setup = self.has_custom_setting = False
         self._has_tenants = has_tenants(connection)
         raw: RawConnection = connection.connection
@@ -188,8 +190,10 @@ class Session:
         raw.server_cursor_factory = _build_watching_cursor(raw.server_cursor_factory, self)
         self._client_settings = _get_client_settings(raw)
         self._restore_sql = _build_restore_sql(connection, settings)
+        self._name = name
         # Unlike a query, this still allows a SET TRANSACTION after it.
-        self._rename_sql = SQL("SET LOCAL application_name = {}; ").format(name).as_string(raw)
+        scope = SQL("SESSION" if self.is_direct else "LOCAL")
+        self._rename_sql = SQL("SET {} application_name = {}; ").format(scope, name).as_string(raw)
 
     def record_use(self) -> None:
         """Note that a statement is about to run."""
@@ -198,15 +202,29 @@ class Session:
             job.connections.statement_count += 1
 
     def get_rename_sql(self, raw: RawConnection) -> str:
-        """Return the SQL that must precede the next statement, if that begins a transaction behind a pooler."""
-        needs_name = not self.is_direct and is_begin_pending(raw) and not raw.pgconn.pipeline_status
-        return self._rename_sql if needs_name else ""
+        """Return the SQL that must precede the next statement, if that is a transaction's first behind a pooler."""
+        if self.is_direct:
+            return ""
+        status = raw.pgconn.transaction_status
+        if status == TransactionStatus.IDLE:  # Even with autocommit, a pipeline is one transaction.
+            return self._rename_sql if not raw.autocommit or raw.pgconn.pipeline_status else ""
+        was_begun_without_django = status == TransactionStatus.INTRANS and raw.autocommit
+        return self._rename_sql if was_begun_without_django and self._lacks_name(raw) else ""
+
+    def _lacks_name(self, raw: RawConnection) -> bool:
+        return raw.info.parameter_status("application_name") != self._name
+
+    def name_transaction(self, raw: RawConnection) -> None:
+        """Give the worker's name to the transaction of the next statement, if necessary."""
+        if (rename := self.get_rename_sql(raw)) and raw.pgconn.pipeline_status:
+            psycopg.Cursor(raw).execute(rename, prepare=False)
+        elif rename:
+            execute_interruptibly(execute_in_transaction, rename, raw)
 
     def prepare_for(self, cursor: psycopg.Cursor[Any], statement: object, params: object = None) -> None:
         """Name a new transaction, and note whether a statement may change the session. `params` may be unknown."""
         self.record_use()
-        if rename := self.get_rename_sql(cursor.connection):
-            execute_interruptibly(execute_in_transaction, rename, cursor.connection)
+        self.name_transaction(cursor.connection)
         is_familiar = is_familiar_statement(statement)
         if not self.has_custom_setting and (not is_familiar or _SET_COMMAND.match(str(statement))):
             self.has_custom_setting = names_custom_setting(statement, params, cursor)
@@ -220,10 +238,18 @@ class Session:
             words = _FIRST_WORDS.search(statement) if isinstance(statement, str) else None
             self.change = words[0] if words else "SQL"
 
-    def record_completed_setup(self) -> None:
+    def finish_setup(self, raw: RawConnection) -> None:
         """Note that Django has set up the session. It would do the same for a new one, so that is no change."""
+        if self.is_direct and self._lacks_name(raw):  # A receiver of `connection_created` has renamed it.
+            execute_in_transaction(self._rename_sql, raw)
         self.change, self.needs_setup, self.has_custom_setting = None, False, False
         self.needs_reset = self.needs_reset and self._is_pooled
+
+    def check_for_policy(self, raw: RawConnection) -> bool:
+        """Return `has_policy`. Only the first call needs a query, because each reset looks for a new policy."""
+        if self.has_policy is None:
+            self.has_policy = execute_raw(raw, FIND_POLICY.encode()).ntuples > 0
+        return self.has_policy
 
     def can_use_prepared(self, raw: RawConnection) -> bool:
         """Return whether the `prepared` statements still exist, and the worker may add another."""
@@ -271,6 +297,7 @@ class Session:
 
     def _reconcile_prepared(self, result: PGresult, raw: RawConnection) -> bytes:
         """Forget the statements that a reset has not found, and return the SQL that removes those of the job."""
+        self.has_policy = self.has_policy or result.get_value(0, 1) == b"t"
         names = _parse_names(result.get_value(0, 0))
         if names == self.prepared:
             return b""
@@ -304,8 +331,9 @@ _DISCARD = (
     b" DISCARD SEQUENCES; "
 )
 _RESET = "pgqueue_reset"
+FIND_POLICY = "SELECT 1 FROM pg_policy WHERE pg_table_is_visible(polrelid) LIMIT 1"
 _RESTORE = SQL(
-    "SELECT to_json(ARRAY(SELECT name FROM pg_prepared_statements {})), pg_advisory_unlock_all(), {}"
+    "SELECT to_json(ARRAY(SELECT name FROM pg_prepared_statements {})), EXISTS ({}), pg_advisory_unlock_all(), {}"
 )
 # A pooler may send a second message to another backend. This takes as long as the rest of the reset.
 _DEALLOCATE_BEHIND_POOLER = (
@@ -316,7 +344,7 @@ _DEALLOCATE_BEHIND_POOLER = (
 
 
 def _build_restore_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, str] | None) -> bytes:
-    """Return a query that lists the prepared statements, frees advisory locks and applies the worker's settings."""
+    """Return a query that finds prepared statements and policies, frees advisory locks and applies the settings."""
     raw: RawConnection = connection.connection
     options = connection.settings_dict["OPTIONS"]
     settings = {**(applied or {"client_encoding": "UTF8"})}
@@ -328,7 +356,7 @@ def _build_restore_sql(connection: BaseDatabaseWrapper, applied: Mapping[str, st
         settings["role"] = options["assume_role"]
     calls = [SQL("set_config({}, {}, false)").format(*map(Literal, setting)) for setting in settings.items()]
     not_psycopgs = SQL("" if raw.prepare_threshold is None else "WHERE from_sql")
-    query = _RESTORE.format(not_psycopgs, SQL(", ").join(calls)).as_bytes(raw)
+    query = _RESTORE.format(not_psycopgs, SQL(FIND_POLICY), SQL(", ").join(calls)).as_bytes(raw)
     return query + (_DEALLOCATE_BEHIND_POOLER if applied is None else b"")
 
 
@@ -342,7 +370,7 @@ def watch_session(connection: BaseDatabaseWrapper, settings: Mapping[str, str] |
         connection: An open PostgreSQL connection.
         settings: The PostgreSQL settings that the worker has applied, which each reset applies again. None if the
             connection goes through a pooler.
-        name: The `application_name` of each transaction behind a pooler.
+        name: The `application_name` of the session or, behind a pooler, of each transaction.
     """
     _SESSIONS[connection.connection] = Session(connection, settings, name)
 
@@ -379,6 +407,16 @@ def _build_watching_cursor(cursor_class: Any, session: Session) -> Any:
         for name in {"fetchone", "fetchmany", "fetchall", "scroll", "__next__"} & set(dir(cursor_class)):
             setattr(WatchingCursor, name, interruptible_query()(getattr(cursor_class, name)))
     return WatchingCursor
+
+
+def open_iterator_cursor(connection: BaseDatabaseWrapper) -> Any:
+    """Return a cursor for `QuerySet.iterator()`. Django's ignores `cursor_factory`, and fetches without wrappers."""
+    cursor = type(connection).chunked_cursor(connection)
+    cursor.fetchmany = interruptible_query()(cursor.fetchmany)  # type: ignore[attr-defined]
+    if (session := get_session(connection)) is not None:
+        with connection.wrap_database_errors:
+            session.name_transaction(connection.connection)
+    return cursor
 
 
 def get_session(connection: BaseDatabaseWrapper) -> Session | None:

@@ -52,7 +52,6 @@ from ...db.driver import (
     execute_interruptibly,
     get_handler_lists,
     has_running_query,
-    interruptible_query,
     is_idle_connection_lost,
     is_reported_read_only,
     ping,
@@ -67,8 +66,15 @@ from ...db.session_state import (
     get_session,
     has_tenants,
     names_custom_setting,
+    open_iterator_cursor,
 )
-from ...db.sessions import CURRENT_TRACKER, LOST_PROCESS_KEY, ConnectionTracker, get_server_process
+from ...db.sessions import (
+    CURRENT_TRACKER,
+    LOST_PROCESS_KEY,
+    OPTIONS_OVERRIDE,
+    ConnectionTracker,
+    get_server_process,
+)
 from ...signals import has_receivers
 from ...tracebacks import get_exception_group_members, get_raw_exception_attribute
 from .atomic_blocks import guard_blocks, has_any_open_block, has_open_block
@@ -202,6 +208,8 @@ class PersistentConnection:
         self._has_tenants = has_tenants(wrapper)
         self._backend_allows_reset = can_backend_be_reset(wrapper)
         self._isolates_jobs = self._settings["CONN_MAX_AGE"] == 0
+        # A policy can read a custom setting that a database function has made, and no reset removes one.
+        self._respects_policies = wrapper.alias in OPTIONS_OVERRIDE.unshared_aliases
         # Whether a receiver of `connection_created` has named a custom setting.
         self._has_custom_setup = False
         self._is_used = False  # By the current job.
@@ -320,7 +328,8 @@ class PersistentConnection:
             self._sessions.is_refused |= is_login_refused(error)
             raise error
         if (session := get_session(wrapper)) is not None:
-            session.record_completed_setup()
+            with wrapper.wrap_database_errors:
+                session.finish_setup(wrapper.connection)
 
     def _open_session(self, wrapper: BaseDatabaseWrapper) -> None:
         if self._lost_change is not None:
@@ -412,7 +421,7 @@ class PersistentConnection:
         if _get_target(self.wrapper.settings_dict) != self._target or is_idle_connection_lost(raw):
             return False
         age = now - session.opened_at
-        if age >= (settings["CONN_MAX_AGE"] or inf):
+        if age >= (settings["CONN_MAX_AGE"] or inf) or (self._respects_policies and session.has_policy):
             return False
         is_health_check_due = settings["CONN_HEALTH_CHECKS"] and not self._was_lent
         needs_ping = is_health_check_due or now - self.idle_since >= PING_AFTER_SECONDS
@@ -424,7 +433,7 @@ class PersistentConnection:
         return True
 
     def _open_iterator_cursor(self) -> Any:
-        cursor = _open_interruptible_cursor(self.wrapper)
+        cursor = open_iterator_cursor(self.wrapper)
         self._iterator_cursors.add(cursor)
         return cursor
 
@@ -461,7 +470,7 @@ class PersistentConnection:
             self._park()
         elif session.needs_setup:
             self._set_up_again()
-            session.record_completed_setup()
+            session.finish_setup(wrapper.connection)
         return True
 
     def _can_keep(self, session: Session) -> bool:
@@ -473,6 +482,7 @@ class PersistentConnection:
             not self._settings["OPTIONS"].get("pool")
             and (self._backend_allows_reset or not (session.needs_reset or self._isolates_jobs))
             and session.can_be_reset(self.wrapper.connection)
+            and not (self._respects_policies and session.check_for_policy(self.wrapper.connection))
         )
 
     def _replace(self) -> None:
@@ -497,15 +507,6 @@ def _make_queries_interruptible(connection: object, **kwargs: object) -> None:
     if CURRENT_TRACKER.get() is not None and execute_interruptibly not in connection.execute_wrappers:
         # The end of an open execute_wrapper() block removes the last entry.
         connection.execute_wrappers.insert(0, execute_interruptibly)
-        # This is for the job's other threads. A `PersistentConnection` has already replaced the method.
-        vars(connection).setdefault("chunked_cursor", lambda: _open_interruptible_cursor(connection))
-
-
-def _open_interruptible_cursor(wrapper: BaseDatabaseWrapper) -> Any:
-    """Return a cursor for `QuerySet.iterator()`, whose fetches are queries that bypass execute wrappers."""
-    cursor = type(wrapper).chunked_cursor(wrapper)
-    cursor.fetchmany = interruptible_query()(cursor.fetchmany)  # type: ignore[attr-defined]
-    return cursor
 
 
 def _close_old_connections(*, only_broken: bool) -> None:

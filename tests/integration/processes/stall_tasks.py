@@ -84,3 +84,17 @@ def advisory_elsewhere(context):
         note("locked", job=context.job_id, generation=context.generation)
         if context.generation == 1:
             wait_for_gate("resume", seconds=110)
+
+
+@task(takes_context=True)
+def in_pipeline(context):
+    with transaction.atomic(), connection.connection.pipeline():
+        connection.cursor().execute("SELECT 1 FROM ledger FOR UPDATE").fetchall()
+        write_and_wait(context)
+
+
+@task(takes_context=True)
+def after_iterator(context):
+    with transaction.atomic():
+        connection.chunked_cursor().execute("SELECT 1 FROM ledger FOR UPDATE").fetchall()
+        write_and_wait(context)

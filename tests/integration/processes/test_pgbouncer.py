@@ -130,3 +130,52 @@ def test_stale_prepared_statement_is_retried_in_a_named_transaction(
         assert read_table() == ("pgqueue w job *", 1)
         harness.sql("ALTER TABLE shelf ADD tins int")
         assert read_table() == ("pgqueue w job *", 1, None)
+
+
+SESSION_TASKS = "tests.integration.processes.session_tasks"
+
+
+def read_name(harness: ProcessHarness, blocks: str = "") -> str:
+    job = harness.enqueue(f"{SESSION_TASKS}.read_name", *blocks.split(), max_attempts=1)
+    return harness.wait_state(job, "done")["result"]
+
+
+@pytest.mark.compat
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("mode", ["transaction"])
+@pytest.mark.parametrize("options", [{}, {"server_side_binding": True}], ids=["client", "server"])
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_transaction_is_marked_however_it_begins_and_the_mark_ends_with_it(
+    harness: ProcessHarness, pgbouncer: PgBouncer, pool: str, options: dict
+) -> None:
+    env = {"PGQUEUE_DATABASE_URL": pgbouncer.target.url}
+    harness.worker("--pool", pool, "-c1", env=env, settings={"options": options})
+    for blocks in (
+        "atomic iterator",
+        "atomic pipeline",
+        "pipeline atomic",
+        "pipeline",
+        "pipeline psycopg",
+        "psycopg",
+        "atomic pipeline serializable",
+        "pipeline psycopg serializable",
+    ):
+        assert read_name(harness, blocks).endswith(" *"), blocks
+        assert not read_name(harness).endswith(" *"), blocks
+        with pgbouncer.target.connect() as other_client:
+            assert not other_client.execute("SHOW application_name").fetchone()[0].endswith(" *"), blocks
+
+
+@pytest.mark.nightly_variants
+@pytest.mark.parametrize("mode", ["transaction"])
+@pytest.mark.parametrize("is_pooled", [False, True])
+@pytest.mark.parametrize("pool", ["processes", "threads"])
+def test_receiver_that_renames_the_session_does_not_remove_the_mark(
+    harness: ProcessHarness, pgbouncer: PgBouncer, pool: str, is_pooled: bool
+) -> None:
+    env = {"PGQUEUE_DATABASE_URL": pgbouncer.target.url} if is_pooled else {}
+    worker = harness.worker("--pool", pool, "-c1", env=env)
+    harness.wait_state(harness.enqueue(f"{SESSION_TASKS}.connect_renaming_receiver"), "done")
+    for blocks in ("atomic", "atomic", "atomic iterator"):
+        name = read_name(harness, blocks)
+        assert name.startswith(f"pgqueue {worker.id} job") and name.endswith(" *")

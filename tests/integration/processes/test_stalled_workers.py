@@ -176,6 +176,14 @@ def test_worker_with_a_long_name_is_recovered_behind_pgbouncer(harness, pgbounce
     assert read_ledger(harness) == [2]
 
 
+@nightly
+@pools
+@pytest.mark.parametrize("task", ["after_iterator", "in_pipeline"])
+def test_transaction_that_begins_unusually_is_ended_behind_pgbouncer(harness, pgbouncer, task, pool):
+    assert_recovers(harness, *start_job(harness, task, pool=pool, env=pgbouncer), env=pgbouncer)
+    assert read_ledger(harness) == [2]
+
+
 def test_worker_is_recovered_while_other_clients_use_its_pool(harness, pgbouncer):
     def use_pool():
         while not is_done.wait(0.05):
