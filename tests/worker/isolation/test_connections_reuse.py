@@ -600,11 +600,11 @@ def test_receivers_run_only_for_new_or_reset_session(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces only on Linux")
-@pytest.mark.parametrize(("max_age", "expected"), [(0, [3, 5, 5, 7, 9]), (None, [1, 2, 2, 4, 5])])
+@pytest.mark.parametrize(("max_age", "expected"), [(0, [4, 6, 6, 8, 10]), (None, [1, 2, 2, 4, 5])])
 def test_reset_is_one_message_and_skips_an_unchanged_persistent_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_age: int | None, expected: list[int]
 ) -> None:
-    """Query messages are counted in the libpq trace."""
+    """Query messages are counted in the libpq trace. With CONN_MAX_AGE = 0, a session's first looks for policies."""
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
     monkeypatch.setattr("django_pgqueue.worker.isolation.connections.PING_AFTER_SECONDS", 600)
     with (tmp_path / "trace").open("w+b") as trace:
