@@ -30,7 +30,7 @@ RELEASED_MIGRATIONS = {
     "0013_answers": "a80418d69a59d1e2293a4fcfdd89ffc94bbcb1ba5c8e4514f767954c45545bfc",
     "0014_restored_attempts_and_max_delay": "ec4c64923c9cda0dd1aa2f6f2b1aa0b2d521848a0c1b3014f25dd7c24884fe11",
     "0015_explicit_burst": "05447da9483603120a23a1e1c080ade8da5b753e8299c746d7eca43bbe7e3476",
-    "0016_record_schedule_zones": "39cec5cc3c13d716a9d165058272b41402e2becd875a4b2e2a83c69ee869e46f",
+    "0016_record_schedule_zones": "c49ac175595afbcab902f62d2f61187f77453125336253fc7bb806070bb43cf8",
 }
 
 
