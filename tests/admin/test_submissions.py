@@ -13,7 +13,7 @@ from django.test import Client
 
 from django_pgqueue.admin import submissions
 from django_pgqueue.admin.jobs import enqueue
-from django_pgqueue.maintenance.prune import HistoryRecordPruner
+from django_pgqueue.maintenance.prune_history import HistoryRecordPruner
 from django_pgqueue.models import Event, Job, Schedule
 from tests.admin.helpers import get_form_data, get_messages
 from tests.admin.paths import JOBS, SCHEDULES, get_schedule_url

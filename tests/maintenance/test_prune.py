@@ -12,13 +12,8 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs import claim
 from django_pgqueue.jobs.claim import ClaimSize
-from django_pgqueue.maintenance.prune import (
-    DeadWorkerPruner,
-    HistoryRecordPruner,
-    JobPruner,
-    count_prunable_jobs,
-    get_retention_rules,
-)
+from django_pgqueue.maintenance.prune import JobPruner, count_prunable_jobs, get_retention_rules
+from django_pgqueue.maintenance.prune_history import DeadWorkerPruner, HistoryRecordPruner
 from django_pgqueue.models import Effect, Event, Failure, Job, Rejection, Worker
 from testproject import consumer
 from tests.support.concurrency import run_concurrently, session

@@ -7,7 +7,8 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from django_pgqueue.conf import Options
-from django_pgqueue.maintenance.prune import build_history_pruners, get_retention_rules
+from django_pgqueue.maintenance.prune import get_retention_rules
+from django_pgqueue.maintenance.prune_history import build_history_pruners
 from django_pgqueue.models import Answer, Job
 from tests.support.jobs import new_job
 from tests.support.pruning import DAY, prune_until_done

@@ -11,9 +11,9 @@ from django_pgqueue.maintenance.prune import (
     MIN_RETENTION,
     JobPruner,
     get_all_retention_rules,
-    get_history_retention_period,
     get_retention_rules,
 )
+from django_pgqueue.maintenance.prune_history import get_history_retention_period
 from django_pgqueue.models import Job
 from testproject import consumer
 from tests.support.jobs import claim_one, new_job

@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.maintenance.expire import cancel_expired_jobs
-from django_pgqueue.maintenance.prune import HistoryRecordPruner
+from django_pgqueue.maintenance.prune_history import HistoryRecordPruner
 from django_pgqueue.maintenance.unknown_tasks import UnknownTaskJobs
 from django_pgqueue.models import Event, Failure, Job, Worker
 from django_pgqueue.tracebacks import FormattedException

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import send_answer
 from django_pgqueue.jobs.amend import PASS_ON_SAVED_WORK
 from django_pgqueue.maintenance.promote import NEXT_DUE, PROMOTE
-from django_pgqueue.maintenance.prune import HistoryRecordPruner
+from django_pgqueue.maintenance.prune_history import HistoryRecordPruner
 from django_pgqueue.models import Answer
 from tests.support.buffers import count_buffers
 
