@@ -13,6 +13,10 @@ from ..constants import State
 # to the returned steps.
 RETURNED_BY_POSITION = -(2**30)
 ADDED_POSITIONS = range(-(2**31), RETURNED_BY_POSITION)
+# A row with this position marks a workflow as pruned until its last job is gone. Its `job_id` is the workflow's ID.
+PRUNED_POSITION = RETURNED_BY_POSITION + 1
+IS_PRUNED_SQL = f"""EXISTS (
+    SELECT FROM django_pgqueue_prerequisite WHERE job_id = {{}} AND position = {PRUNED_POSITION} OFFSET 0)"""
 
 
 class Prerequisite(models.Model):

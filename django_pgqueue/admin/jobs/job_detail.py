@@ -30,6 +30,7 @@ from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
 from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
+from ...models.querysets import PRUNED_REFUSAL
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.job_story.explain import JobHistory, get_job_history
 from ...monitoring.job_story.history import (
@@ -89,7 +90,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         redact=redact,
     )
     titles = {"payload": _("Arguments"), "result": _("Result"), "headers": _("Headers")}
-    is_in_workflow = row.has_needs or job.has_dependents
+    is_in_workflow = (row.has_needs or job.has_dependents) and row.retry_refusal != PRUNED_REFUSAL
     workflow = get_workflow_progress(job.pk, using=using) if is_in_workflow else None
     return {
         "state_badge": display.state(job),

@@ -36,6 +36,7 @@ from ...jobs.late_results import build_death_failures
 from ...models import Answer, Effect, Event, Failure, Job, Prerequisite, Queue, Rejection
 from ...models.event import POSTPONEMENT_END_EVENTS, select_postponement
 from ...models.fields import TextArrayField
+from ...models.prerequisite import PRUNED_POSITION
 from ...models.querysets import (
     HAS_ACTIVE_PAUSE,
     RETRY_REFUSAL,
@@ -299,7 +300,9 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
         is_queue_paused=Exists(pauses),
         starts_workflow=Exists(Job.objects.filter(workflow_id=OuterRef("pk"))),
         queue_concurrency=Queue.objects.filter(name=OuterRef("queue")).values("concurrency"),
-        has_needs=Exists(Prerequisite.objects.using(using).filter(job_id=OuterRef("pk"))),
+        has_needs=Exists(
+            Prerequisite.objects.filter(job_id=OuterRef("pk")).exclude(position=PRUNED_POSITION)
+        ),
         has_answers=Exists(Answer.objects.filter(job=OuterRef("pk"))),
         has_steps=Exists(Effect.objects.filter(job=OuterRef("pk"))),
         known_headers=JSONObject(

@@ -25,6 +25,7 @@ from ...constants import (
 from ...db.sql import AWAITED_STATE, fetch_all, select_ids
 from ...formatting import format_number
 from ...models import Job
+from ...models.prerequisite import IS_PRUNED_SQL
 from ...models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, JobQuerySet, match_indexed_header
 from ...policies.dependents import find_waiting_later_steps
 from ..counts import MAX_COUNT, STATE_INDEXES
@@ -194,7 +195,7 @@ SUMMARIZE_WORKFLOWS = f"""
     SELECT w.id, j.state, count(*), min(j.id) FROM unnest(%(ids)s::bigint[]) AS w (id) CROSS JOIN LATERAL (
         SELECT {_SUMMARY_COLUMNS} FROM django_pgqueue_job WHERE id = w.id
         UNION ALL (SELECT {_SUMMARY_COLUMNS} {_LATER_JOBS} LIMIT (SELECT %(most)s::int))) AS j
-    GROUP BY 1, 2 ORDER BY 1 DESC, 4
+    WHERE NOT {IS_PRUNED_SQL.format("w.id")} GROUP BY 1, 2 ORDER BY 1 DESC, 4
 """
 
 
