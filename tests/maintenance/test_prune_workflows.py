@@ -2,11 +2,13 @@
 
 from datetime import timedelta
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from django.db import OperationalError, connection
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobContext, chain, get_workflow, group, operations, task
 from django_pgqueue.maintenance.prune import JobPruner, RetentionRule, count_prunable_jobs
@@ -266,6 +268,28 @@ def test_workflow_whose_statement_times_out_does_not_stop_the_scan() -> None:
             pruner.run_once()
         assert [pruner.run_once() for _ in range(2)] == [2, 1]
     assert prune_until_done(pruner) == len(results)
+
+
+@pytest.mark.parametrize(("steps", "seconds"), [(4, 20), (40, 200)])
+def test_scan_rests_in_proportion_to_the_steps_that_it_has_kept(
+    steps: int, seconds: int, monkeypatch
+) -> None:
+    """The workflow is due soon, so every scan reads it."""
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("django_pgqueue.maintenance.prune.time", clock)
+    monkeypatch.setattr("django_pgqueue.maintenance.prune.REST_ROWS", 4)
+    chain(*[add.s(1)] * steps).enqueue()
+    Job.objects.update(state="failed", finished_at=Now())
+    age_jobs(30 * DAY - timedelta(minutes=30))
+    pruner = JobPruner(using="default", rules=RULES)
+    assert prune_until_done(pruner) == 0
+    age_jobs(31 * DAY)
+    clock.monotonic = lambda: seconds - 1
+    with CaptureQueriesContext(connection) as queries:
+        assert prune_until_done(pruner) == 0
+    assert not queries
+    clock.monotonic = lambda: seconds
+    assert prune_until_done(pruner) == steps
 
 
 def enqueue_without_id(workflow: Any) -> list[int]:
