@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import DatabaseError, connections
@@ -47,21 +47,26 @@ _KEEP_NEEDED_EVENTS = """AND (r.kind NOT IN ('unknown_task', 'retried')
     OR NOT EXISTS (SELECT FROM django_pgqueue_job AS j WHERE j.id = r.job_id AND j.finished_at IS NULL OFFSET 0)
     OR r.kind = 'unknown_task'
        AND EXISTS (SELECT FROM django_pgqueue_event AS e WHERE e.job_id = r.job_id AND e.id > r.id OFFSET 0))"""
+# The earliest time from which a job that is not done accepts answers, by the rule in `jobs.answers`. Those jobs are
+# read through the partial indexes, and only if the page has an old unclaimed answer.
+FIND_EARLIEST_ENQUEUE = f"""SELECT CASE WHEN EXISTS (
+    SELECT FROM (SELECT job_id, created_at FROM django_pgqueue_answer {PAGE_CONDITION} ORDER BY id LIMIT %(limit)s) AS r
+    WHERE job_id IS NULL AND created_at < statement_timestamp() - %(keep)s::interval
+) THEN (
+    WITH undone AS MATERIALIZED (
+        SELECT workflow_id, LEAST(enqueued_at, CASE WHEN headers ? '{EXTERNAL_ATTEMPT_HEADER}'
+                                                    THEN (payload ->> 'first_enqueued_at')::timestamptz END) AS at
+        FROM django_pgqueue_job
+        WHERE state = 'scheduled' OR state = 'ready' OR state = 'running' OR state IN ('failed', 'cancelled')
+           OR state = 'blocked' AND awaits_prerequisites IS NOT NULL
+           OR state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL)
+    SELECT LEAST(statement_timestamp(), (SELECT min(at) FROM undone), min(j.enqueued_at))
+    FROM (SELECT DISTINCT workflow_id AS id FROM undone) AS first {JOIN_WORKFLOW_JOBS}) END"""
 # A retry must see the same answer or timeout, and a repeated webhook must get the first answer. An unclaimed answer
-# stays while a job that is not done could accept it, by the rule in `jobs.answers`. Those jobs are read through the
-# partial indexes, once for each page that has an old unclaimed answer.
+# stays while a job that is not done could accept it.
 _KEEP_NEEDED_ANSWERS = f"""AND (r.sent_at < statement_timestamp() - %(keep)s::interval) IS NOT FALSE
     AND CASE WHEN r.job_id IS NOT NULL THEN NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id = r.job_id OFFSET 0)
-    ELSE r.created_at + '{MAX_EARLINESS.total_seconds()} s' < (
-        WITH undone AS MATERIALIZED (
-            SELECT workflow_id, LEAST(enqueued_at, CASE WHEN headers ? '{EXTERNAL_ATTEMPT_HEADER}'
-                                                        THEN (payload ->> 'first_enqueued_at')::timestamptz END) AS at
-            FROM django_pgqueue_job
-            WHERE state = 'scheduled' OR state = 'ready' OR state = 'running' OR state IN ('failed', 'cancelled')
-               OR state = 'blocked' AND awaits_prerequisites IS NOT NULL
-               OR state = 'blocked' AND awaits_prerequisites IS NULL AND limit_key IS NOT NULL)
-        SELECT LEAST(statement_timestamp(), (SELECT min(at) FROM undone), min(j.enqueued_at))
-        FROM (SELECT DISTINCT workflow_id AS id FROM undone) AS first {JOIN_WORKFLOW_JOBS}) END"""
+    ELSE r.created_at + '{MAX_EARLINESS.total_seconds()} s' < %(earliest)s::timestamptz END"""
 _KEEP_NEEDED = {Event: _KEEP_NEEDED_EVENTS, Answer: _KEEP_NEEDED_ANSWERS}
 
 
@@ -85,12 +90,16 @@ class HistoryRecordPruner:
             "The job history record with id %s cannot be pruned", delay=ROW_BACKOFF_SECONDS
         )
     )
+    _earliest_enqueue: datetime | None = field(default=None, init=False)  # Read at most once in each scan.
 
     def run_once(self) -> int:
         """Delete the next batch of old job history rows, and return the number deleted."""
         if self.keep is None:
             return 0
         params: dict[str, Any] = {"after": self.after, "limit": self.page, "keep": self.keep}
+        if self.records is Answer and not (self.is_scanning and self._earliest_enqueue):
+            self._earliest_enqueue = self._find_earliest_enqueue(params)
+        params["earliest"] = self._earliest_enqueue
         table = self.records._meta.db_table
         statement = PRUNE_RECORDS.format(records=table, exclusion=_KEEP_NEEDED.get(self.records, ""))
         page = prune_page_of_rows(
@@ -103,7 +112,13 @@ class HistoryRecordPruner:
         """Return how many rows a whole scan would delete."""
         statement = f"""SELECT count(*) FROM {self.records._meta.db_table} AS r
             WHERE created_at < statement_timestamp() - %(keep)s::interval {_KEEP_NEEDED.get(self.records, "")}"""
-        return int(fetch_all(statement, {"keep": self.keep}, self.using)[0][0])
+        params: dict[str, Any] = {"after": 0, "limit": None, "keep": self.keep}
+        params["earliest"] = self._find_earliest_enqueue(params) if self.records is Answer else None
+        return int(fetch_all(statement, params, self.using)[0][0])
+
+    def _find_earliest_enqueue(self, params: dict[str, Any]) -> Any:
+        with atomic_with_short_lock_timeout(self.using, wait=self.wait):
+            return fetch_all(FIND_EARLIEST_ENQUEUE, params, self.using)[0][0]
 
     def get_seconds_until_next_run(self) -> float | None:
         """Return a short delay during a scan, so that a page of rows that must stay does not hold up later ones."""

@@ -3,7 +3,9 @@
 from datetime import timedelta
 
 import pytest
+from django.db import connection
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.conf import Options
@@ -90,3 +92,16 @@ def test_scan_continues_soon_after_a_page_of_kept_answers() -> None:
     pruner.page = 1
     assert (pruner.run_once(), pruner.get_seconds_until_next_run()) == (0, 2)
     assert (prune_until_done(pruner), pruner.get_seconds_until_next_run()) == (1, None)
+
+
+def test_scan_reads_the_jobs_that_are_not_done_once() -> None:
+    job_id = add_job(40 * DAY, state="failed")
+    for key in "abc":
+        add_answer(key)
+    pruner = build_pruner()
+    pruner.page = 1
+    with CaptureQueriesContext(connection) as queries:
+        assert prune_until_done(pruner) == 0
+    assert sum("WITH undone" in query["sql"] for query in queries) == 1
+    Job.objects.filter(pk=job_id).delete()
+    assert prune_until_done(pruner) == 3

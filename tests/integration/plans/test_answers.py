@@ -52,5 +52,5 @@ def test_old_unclaimed_answer_does_not_make_the_pruner_read_the_done_jobs() -> N
         with CaptureQueriesContext(connection) as queries, transaction.atomic():
             assert pruner.run_once() == 1
             transaction.set_rollback(True)
-    (statement,) = (query["sql"] for query in queries if "DELETE" in query["sql"])
-    assert count_buffers([statement]) <= 100
+    statements = [query["sql"] for query in queries if "django_pgqueue_answer" in query["sql"]]
+    assert len(statements) == 2 and count_buffers(statements) <= 100
