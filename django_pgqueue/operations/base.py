@@ -1,7 +1,7 @@
 """The result type and argument validation shared by the operations on jobs."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TypeGuard, cast
@@ -24,7 +24,7 @@ def build_job_changed_result(state: str) -> OperationResult:
 
     If the job is still running, the operation was a cancellation request, and the message says so.
     """
-    message = "cancellation requested" if state == State.RUNNING else str(state)
+    message = gettext_noop("cancellation requested") if state == State.RUNNING else str(state)
     return OperationResult(message=message, outcomes={message: 1}, state=str(state))
 
 
@@ -75,14 +75,7 @@ def build_invalid_id_result(job: JobReference) -> OperationResult:
 MAX_REASONS = 10
 
 
-def limit_reasons(counts: Counter[str]) -> dict[str, int]:
-    """Return the most common reasons for skipping jobs, and add up the rest. Each job can have its own reason."""
-    common = dict(counts.most_common(MAX_REASONS))
-    rest = counts.total() - sum(common.values())
-    return common | ({gettext_noop("other reasons"): rest} if rest else {})
-
-
-def format_job_ids(ids: Iterable[int]) -> str:
+def _format_job_ids(ids: Iterable[int]) -> str:
     """Format the lowest few IDs for a message, such as "3, 6, 9, …"."""
     names = [str(job_id) for job_id in sorted(set(ids))]
     return ", ".join(names[:MAX_REASONS] + ["…"] * (len(names) > MAX_REASONS))
@@ -113,22 +106,28 @@ def collect_later_steps(
 
 
 def summarize_operation_results(
-    results: Iterable[OperationResult], later_steps: Collection[int] = ()
+    results: Iterable[OperationResult],
+    later_steps: Collection[int] = (),
+    phrase: Callable[[str], str] = lambda message: message.removeprefix("the job "),
 ) -> OperationResult:
-    """Combine the results of single jobs into one result, which counts the changed and the skipped jobs."""
+    """Combine the results of single jobs into one result, which counts the changed and the skipped jobs.
+
+    `phrase` turns a result's message into the outcome or reason to count. The admin passes `gettext`.
+    """
     outcomes: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
     prerequisites: dict[str, list[int]] = {}
     for result in results:
-        if result:
-            outcomes[result.message] += 1
-        elif result.prerequisite:
+        if result.prerequisite:
             prerequisites.setdefault(result.message, []).append(result.prerequisite)
         else:
-            skipped.update(result.skipped)
+            (outcomes if result else skipped)[phrase(result.message)] += 1
     for message, ids in prerequisites.items():
-        skipped[f"{message}: job {format_job_ids(ids)}"] = len(ids)
-    reasons = limit_reasons(skipped)
+        jobs = phrase(gettext_noop("job {job}")).format(job=_format_job_ids(ids))
+        skipped[f"{phrase(message)}: {jobs}"] = len(ids)
+    reasons = dict(skipped.most_common(MAX_REASONS))  # Each job can have its own reason.
+    if rest := skipped.total() - sum(reasons.values()):
+        reasons[phrase(gettext_noop("other reasons"))] = rest
     return OperationResult(
         message=_format_summary(outcomes, reasons),
         outcomes=dict(outcomes.most_common()),

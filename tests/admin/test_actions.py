@@ -41,10 +41,10 @@ def test_retry_action_changes_only_finished_jobs(
 ) -> None:
     messages = run_action(superuser_client, "retry_jobs", *jobs_by_state.values(), post="yes")
     assert messages == [
-        "3 jobs will run again.",
-        "1 job was not changed: the job is ready.",
-        "1 job was not changed: the job is running.",
-        "1 job was not changed: the job is scheduled.",
+        "3 jobs changed (3 ready).",
+        "1 skipped: the job is ready.",
+        "1 skipped: the job is running.",
+        "1 skipped: the job is scheduled.",
     ]
     assert states(jobs_by_state) == {
         "scheduled": "scheduled",
@@ -66,11 +66,10 @@ def test_cancel_reports_result_for_each_state(
 ) -> None:
     messages = run_action(superuser_client, "cancel_jobs", *jobs_by_state.values())
     assert messages == [
-        "1 running job was asked to stop.",
-        "2 jobs were cancelled.",
-        "1 job was not changed: the job has already finished as cancelled.",
-        "1 job was not changed: the job has already finished as done.",
-        "1 job was not changed: the job has already finished as failed.",
+        "3 jobs changed (2 cancelled, 1 cancellation requested).",
+        "1 skipped: the job has already finished as cancelled.",
+        "1 skipped: the job has already finished as done.",
+        "1 skipped: the job has already finished as failed.",
     ]
     assert states(jobs_by_state)["running"] == "running"
     assert Job.objects.get(pk=jobs_by_state["running"].pk).cancel_requested_at is not None
@@ -80,7 +79,7 @@ def test_run_now_changes_only_scheduled_jobs(
     superuser_client: Client, jobs_by_state: dict[str, Job], run_action: RunAction
 ) -> None:
     messages = run_action(superuser_client, "run_jobs_now", *jobs_by_state.values())
-    assert messages[0] == "1 job is now due."
+    assert messages[0] == "1 job changed (1 ready)."
     assert len(messages) == 6
     changed = {old for old, new in states(jobs_by_state).items() if old != new}
     assert changed == {"scheduled"}
@@ -125,7 +124,7 @@ def test_detail_page_offers_only_actions_valid_for_state(
 
 def test_action_on_deleted_job_shows_message(superuser_client: Client, db: None) -> None:
     response = superuser_client.post(f"{JOBS}77/retry/", follow=True)
-    assert "The selected jobs no longer exist." in map(str, response.context["messages"])
+    assert "1 skipped: the job no longer exists." in map(str, response.context["messages"])
 
 
 def test_retry_fails_on_unique_key_conflict(
@@ -133,7 +132,7 @@ def test_retry_fails_on_unique_key_conflict(
 ) -> None:
     old, _live = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     assert run_action(superuser_client, "retry_jobs", old) == [
-        "1 job was not changed: another unfinished job has the same unique key."
+        "1 skipped: another unfinished job has the same unique key."
     ]
 
 
@@ -142,7 +141,7 @@ def test_selected_job_no_longer_matching_filter_is_reported(
 ) -> None:
     job = make_job("running")
     assert run_action(superuser_client, "retry_jobs", job, query="?state=failed") == [
-        "1 job was not changed: the job is running."
+        "1 skipped: the job is running."
     ]
 
 
@@ -178,7 +177,7 @@ def test_retry_action_handles_thousands_of_jobs_selected_across_pages(
         )
         not_reached = Job.objects.filter(state="failed").count()
         assert not_reached < remaining
-        assert messages[0] == f"{remaining - not_reached:,} jobs will run again."
+        assert messages[0] == f"{remaining - not_reached:,} jobs changed ({remaining - not_reached:,} ready)."
         assert len(messages) == (2 if not_reached else 1)
         remaining = not_reached
     assert (
@@ -201,7 +200,7 @@ def test_select_all_includes_the_jobs_that_a_long_list_leaves_out(
     job = Job.objects.latest("pk")
     assert run_action(
         superuser_client, "retry_jobs", job, across=True, query="?state=failed", post="yes"
-    ) == ["100 jobs will run again."]
+    ) == ["100 jobs changed (100 ready)."]
 
 
 def test_action_stops_at_time_limit_and_counts_remaining_jobs(
@@ -209,7 +208,7 @@ def test_action_stops_at_time_limit_and_counts_remaining_jobs(
 ) -> None:
     monkeypatch.setattr(actions, "REQUEST_TIME_LIMIT", timedelta(seconds=-1))
     assert run_action(superuser_client, "retry_jobs", *(make_job("failed") for _ in range(3))) == [
-        "3 jobs were not processed within the time limit; run the action again."
+        "3 skipped: not processed within the time limit; run the action again."
     ]
     assert not Job.objects.ready().exists()
 
@@ -234,8 +233,8 @@ def test_action_skips_locked_row_after_timeout(
     lock_job(job)
     messages = run_action(superuser_client, "cancel_jobs", job, other)
     assert messages == [
-        "1 running job was asked to stop.",
-        "1 job was not changed: the job's row is locked; try again.",
+        "1 job changed (1 cancellation requested).",
+        "1 skipped: the job's row is locked; try again.",
         "If a job stays locked, it may be stuck in its own transaction. Pause its queue, restart its worker, cancel the"
         " job, and resume the queue. Kill the worker if it does not stop.",
     ]
@@ -249,14 +248,16 @@ def test_cancelling_one_job_waits_as_long_as_the_operation_does(
     monkeypatch.setattr(actions, "LOCK_TIMEOUT", timedelta(0))
     job = make_job("running")
     with lock_until_awaited(job.pk):
-        assert run_action(superuser_client, "cancel_jobs", job) == ["1 running job was asked to stop."]
+        assert run_action(superuser_client, "cancel_jobs", job) == [
+            "1 job changed (1 cancellation requested)."
+        ]
 
 
 def test_retry_of_limited_and_other_jobs_is_reported_in_one_sentence(
     superuser_client, make_job, run_action
 ) -> None:
     jobs = make_job("failed", limit_key="api", limit_concurrency=1), make_job("failed")
-    assert run_action(superuser_client, "retry_jobs", *jobs) == ["2 jobs will run again."]
+    assert run_action(superuser_client, "retry_jobs", *jobs) == ["2 jobs changed (1 blocked, 1 ready)."]
     assert sorted(Job.objects.values_list("state", flat=True)) == ["blocked", "ready"]
 
 
@@ -320,7 +321,7 @@ def test_confirmations_in_two_tabs_retry_done_jobs_once(
     make_job("done")  # Not part of the confirmed selection.
     again = superuser_client.post(f"{JOBS}?state=done", answer, follow=True)
     assert [str(message) for message in again.context["messages"]] == [
-        "2 jobs were not changed: the job has been claimed again."
+        "2 skipped: the job has been claimed again."
     ]
     assert set(Job.objects.values_list("state", flat=True)) == {"done"}
 
@@ -354,8 +355,8 @@ def test_move_validates_queue_and_warns_if_it_has_no_worker(
         superuser_client.post(JOBS, {**data, "queue": "emials"})
     )
     assert run_action(superuser_client, "move_jobs", *jobs, queue="reports", priority="7") == [
-        "1 job was moved.",
-        "1 job was not changed: the job is running.",
+        "1 job changed (1 ready).",
+        "1 skipped: the job is running.",
         "No worker is serving queue reports. The jobs will wait until a worker is available.",
     ]
     assert Event.objects.get().note == "queue default -> reports, priority 0 -> 7"
@@ -393,7 +394,7 @@ def test_job_is_not_retried_if_it_was_claimed_again_after_page_loaded(
     Job.objects.update(generation=8)
     response = superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "7"}, follow=True)
     assert [str(message) for message in response.context["messages"]] == [
-        "1 job was not changed: the job has been claimed again."
+        "1 skipped: the job has been claimed again."
     ]
     superuser_client.post(f"{JOBS}{job.pk}/retry/", {"seen_generation": "8"})
     assert Job.objects.get().state == "ready"

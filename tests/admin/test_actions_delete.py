@@ -87,7 +87,7 @@ def test_only_the_jobs_that_the_confirmation_counted_are_deleted(
     done, running = make_job("done"), make_job("running", has_dependents=True)
     data = {"action": "delete_selected", "select_across": "1", "_selected_action": done.pk}
     page = superuser_client.post(JOBS, data)
-    assert "delete 1 job with" in page.text and "1 job is running and will not be deleted" in page.text
+    assert "delete 1 job with" in page.text and "1 skipped: the job is running" in page.text
     assert "Dependent jobs" not in page.text
     Job.objects.update(state="done", lease_until=None)
     superuser_client.post(JOBS, {**data, **page.context["hidden"], "post": "yes"})
@@ -98,7 +98,7 @@ def test_confirmation_mentions_dependents(superuser_client: Client) -> None:
     first, _ = chain(echo.s("a"), echo.s("b")).enqueue()
     data = {"action": "delete_selected", "_selected_action": first.id}
     for page in (superuser_client.get(f"{JOBS}{first.id}/delete/"), superuser_client.post(JOBS, data)):
-        assert "1 later step will also be cancelled." in page.text
+        assert "This also cancels 1 later step." in page.text
 
 
 def test_deletion_in_a_popup_closes_the_popup(superuser_client: Client, make_job: MakeJob) -> None:
@@ -129,8 +129,8 @@ def test_deletion_stops_at_the_time_limit(
     monkeypatch.setattr("django_pgqueue.operations.transitions.time", clock)
     monkeypatch.setattr(JobAdmin, "log_deletions", lambda *args: setattr(clock, "monotonic", lambda: 1e12))
     assert run_action(superuser_client, "delete_selected", make_job(), make_job(), post="yes") == [
-        "1 job deleted.",
-        "1 job not deleted: not processed within the time limit; run the action again.",
+        "1 job changed (1 deleted).",
+        "1 skipped: not processed within the time limit; run the action again.",
     ]
 
 
@@ -165,7 +165,9 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
         "_selected_action": page.context["selected_ids"],
     }
     response = superuser_client.post(url, confirmed, follow=True)
-    assert [str(message) for message in response.context["messages"]] == ["5,000 jobs deleted."]
+    assert [str(message) for message in response.context["messages"]] == [
+        "5,000 jobs changed (5,000 deleted)."
+    ]
     assert list(Job.objects.all()) == [kept]
     assert Failure.objects.count() == 0
 
@@ -180,13 +182,11 @@ def test_delete_skips_and_reports_locked_job(
     with psycopg.connect(**connection.get_connection_params()) as session:
         session.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [held.pk])
         assert run_action(superuser_client, "delete_selected", held, free, post="yes") == [
-            "1 job deleted.",
-            "1 job not deleted: the job's row is locked; try again.",
+            "1 job changed (1 deleted).",
+            "1 skipped: the job's row is locked; try again.",
         ]
         response = superuser_client.post(f"{JOBS}{held.pk}/delete/", {"post": "yes"}, follow=True)
-        assert "1 job not deleted: the job's row is locked; try again." in map(
-            str, response.context["messages"]
-        )
+        assert "1 skipped: the job's row is locked; try again." in map(str, response.context["messages"])
     assert list(Job.objects.all()) == [held]
 
 
@@ -194,7 +194,9 @@ def test_only_selected_jobs_are_deleted(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:
     first, second, third = (make_job("done") for _ in range(3))
-    assert run_action(superuser_client, "delete_selected", first, third, post="yes") == ["2 jobs deleted."]
+    assert run_action(superuser_client, "delete_selected", first, third, post="yes") == [
+        "2 jobs changed (2 deleted)."
+    ]
     assert list(Job.objects.all()) == [second]
 
 
@@ -211,11 +213,11 @@ def test_delete_skips_and_reports_job_referenced_by_foreign_key(
         )
     try:
         page = superuser_client.post(f"{JOBS}{jobs[1].pk}/delete/", {"post": "yes"}, follow=True)
-        assert "1 job not deleted: a foreign key protects the job from deletion" in page.content.decode()
+        assert "1 skipped: a foreign key protects the job from deletion" in page.content.decode()
         messages = " ".join(run_action(superuser_client, "delete_selected", *jobs, post="yes"))
         assert (
-            "2 jobs deleted" in messages
-            and "1 job not deleted: a foreign key protects the job from deletion" in messages
+            "2 jobs changed (2 deleted)" in messages
+            and "1 skipped: a foreign key protects the job from deletion" in messages
         )
         assert list(Job.objects.all()) == [jobs[1]]
     finally:

@@ -37,7 +37,7 @@ def test_cancel_skips_a_job_that_started_if_the_tab_has_no_running_jobs(
     page = select_all(superuser_client, url, "cancel_jobs")
     claim_one()
     messages = submit(superuser_client, url, page)
-    skipped = "1 job was not changed: the job has started since it was selected."
+    skipped = "1 skipped: the job has started since it was selected."
     assert (skipped in messages, Job.objects.get(state="running").cancel_requested_at is None) == (
         is_skipped,
     ) * 2
@@ -48,10 +48,10 @@ def test_checked_job_that_has_left_the_tab_is_skipped(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction
 ) -> None:
     assert run_action(superuser_client, "cancel_jobs", make_job("running"), query="?state=ready") == [
-        "1 job was not changed: the job has started since it was selected."
+        "1 skipped: the job has started since it was selected."
     ]
     assert run_action(superuser_client, "delete_selected", make_job("ready"), query="?state=failed") == [
-        "1 job not deleted: the job has been retried since it was selected."
+        "1 skipped: the job has been retried since it was selected."
     ]
 
 
@@ -66,7 +66,7 @@ def test_delete_skips_a_job_that_was_retried_before_the_confirmation(
     )
     operations.retry(job)
     assert submit(superuser_client, url, page) == [
-        "1 job not deleted: the job has been retried since it was selected."
+        "1 skipped: the job has been retried since it was selected."
     ]
     assert Job.objects.get().state == "ready"
 
@@ -92,9 +92,9 @@ def test_delete_link_skips_a_job_that_was_retried_after_its_page_was_shown(
 @pytest.mark.parametrize(
     ("action", "state", "outcome"),
     [
-        ("cancel", "running", "1 running job was asked to stop"),
-        ("retry", "failed", "not changed: the job has been claimed again"),
-        ("retry", "done", "not changed: the job has been claimed again"),
+        ("cancel", "running", "1 job changed (1 cancellation requested)"),
+        ("retry", "failed", "skipped: the job has been claimed again"),
+        ("retry", "done", "skipped: the job has been claimed again"),
     ],
 )
 def test_button_of_a_job_that_was_claimed_after_its_page_was_shown(
@@ -127,7 +127,7 @@ def test_cancel_confirmation_leaves_out_requested_cancellations(
 ) -> None:
     make_job("running"), make_job("running", cancel_requested_at=timezone.now())
     text = get_page_text(select_all(superuser_client, JOBS, "cancel_jobs"))
-    assert "Cancel 1 job?" in text and "1 other job is left out: cancellation was already requested." in text
+    assert "Cancel 1 job?" in text and "1 skipped: cancellation was already requested." in text
 
 
 def test_worker_that_starts_before_the_confirmation_is_not_drained(superuser_client: Client) -> None:
@@ -157,10 +157,10 @@ def test_job_that_is_deleted_before_the_confirmation_is_mentioned(
     data = {**get_form_data(superuser_client.get(JOBS)), "_selected_action": [first.pk, second.pk, third.pk]}
     first.delete()
     page = superuser_client.post(JOBS, {**data, "action": action, "index": "0"})
-    assert "1 other job is left out: the job no longer exists." in get_page_text(page)
+    assert "1 skipped: the job no longer exists." in get_page_text(page)
     second.delete()
     changed, skipped = submit(superuser_client, JOBS, page, _selected_action=third.pk)
-    assert changed.startswith("1 job ") and re.fullmatch("1 job .*: the job no longer exists.", skipped)
+    assert changed.startswith("1 job ") and skipped == "1 skipped: the job no longer exists."
 
 
 def test_worker_that_exits_before_the_confirmation_is_mentioned(superuser_client: Client) -> None:

@@ -39,7 +39,7 @@ def test_count_equals_the_jobs_changed(
     out = StringIO()
     call_command("pgqueue", "jobs", *command.split(), "--dry-run", *(job.pk for job in jobs), stdout=out)
     page = superuser_client.post(JOBS, {"action": action, **SELECT_ALL})
-    assert f" {count} job" in page.context["question"] and "left out: the job" in get_page_text(page)
+    assert f" {count} job" in page.context["question"] and "skipped: the job" in get_page_text(page)
     assert f" to {count} job" in out.getvalue()
     superuser_client.post(JOBS, {**get_form_data(page), "priority": "1"})
     assert Event.objects.filter(job_id__gt=0).count() == count
@@ -48,7 +48,7 @@ def test_count_equals_the_jobs_changed(
 def test_action_that_changes_nothing_only_says_why(superuser_client: Client, make_job: MakeJob) -> None:
     make_job("done")
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", **SELECT_ALL}, follow=True)
-    assert "1 job was not changed: the job has already finished as done." in get_page_text(page)
+    assert "1 skipped: the job has already finished as done." in get_page_text(page)
 
 
 def test_failure_group_counts_one_job_for_each_unique_key(

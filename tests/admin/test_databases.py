@@ -40,7 +40,7 @@ def test_admin_pages_and_actions_use_the_configured_queue_database(
     ]
     page = superuser_client.get(f"{JOBS}{jobs[0].pk}/change/")
     assert "boom" in page.content.decode()
-    assert run_action(superuser_client, "retry_jobs", jobs[0]) == ["1 job will run again."]
+    assert run_action(superuser_client, "retry_jobs", jobs[0]) == ["1 job changed (1 ready)."]
     assert superuser_client.post(f"{JOBS}{jobs[1].pk}/retry/").status_code == 302
     assert superuser_client.post(f"{JOBS}{jobs[2].pk}/delete/", {"post": "yes"}).status_code == 302
     assert sorted(Job.objects.using("other").values_list("state", flat=True)) == ["ready", "ready"]

@@ -85,7 +85,7 @@ def test_retrying_failure_group_retries_jobs_with_same_task_and_exception(
     assert Job.objects.filter(state="ready").count() == 0
     done = superuser_client.post(first, {"select_across": "1", "post": "yes"}, follow=True)
     assert done.redirect_chain == [(f"{GROUPS}?over=24h", 302)]
-    assert [str(message) for message in done.context["messages"]] == ["3 jobs will run again."]
+    assert [str(message) for message in done.context["messages"]] == ["3 jobs changed (3 ready)."]
     assert set(Job.objects.filter(state="ready")) == set(outage)
     assert LogEntry.objects.count() == Event.objects.filter(kind="retried", actor="boss").count() == 3
     assert [row.failed for row in done.context["rows"]] == [0, 1, 0]

@@ -53,7 +53,7 @@ def test_action_groups_digits(superuser_client, failed_job):
     page = superuser_client.post(f"{APP}job/", data)
     assert "Retry 1,200 jobs?" in page.text
     result = superuser_client.post(f"{APP}job/", get_form_data(page), follow=True)
-    assert list(map(str, result.context["messages"])) == ["1,200 jobs will run again."]
+    assert list(map(str, result.context["messages"])) == ["1,200 jobs changed (1,200 ready)."]
 
 
 def test_confirmation_of_a_failure_group_groups_digits(superuser_client, failed_job):

@@ -15,7 +15,7 @@ from tests.admin.helpers import get_page_text
 
 REASON = "It would be counted {twice} in 100% of cases."
 PAYLOAD = json.loads(encode_normalized_payload([], {}, retry_refusal=REASON))
-MESSAGE = f"1 job was not changed: {REASON}"
+MESSAGE = f"1 skipped: {REASON}"
 
 
 @pytest.mark.parametrize("unique_key", [None, "key"])

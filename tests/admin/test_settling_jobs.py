@@ -81,16 +81,16 @@ def test_admin_moves_a_settling_job_from_its_page_or_its_row(superuser_client: C
     (button,) = superuser_client.get(f"{JOBS}{settling}/change/").context["job_actions"]
     assert "Move" in str(button)
     page = superuser_client.post(f"{JOBS}{settling}/move/")
-    assert submit(superuser_client, page, priority="5") == ["1 job was moved."]
+    assert submit(superuser_client, page, priority="5") == ["1 job changed (1 blocked)."]
     page = superuser_client.post(JOBS, {"action": "move_jobs", "_selected_action": [settling]})
-    assert submit(superuser_client, page, priority="6") == ["1 job was moved."]
+    assert submit(superuser_client, page, priority="6") == ["1 job changed (1 blocked)."]
     assert get_settling_priorities() == [6]
 
 
 def test_admin_says_why_a_settling_job_cannot_be_cancelled(superuser_client: Client) -> None:
     *_, settling = enqueue_half_finished()
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", "_selected_action": [settling]}, follow=True)
-    assert get_messages(page) == [f"1 job was not changed: the job {REFUSAL}."]
+    assert get_messages(page) == [f"1 skipped: the job {REFUSAL}."]
 
 
 def test_page_of_an_on_failure_step_offers_no_cancellation(superuser_client: Client) -> None:

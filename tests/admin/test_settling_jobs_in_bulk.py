@@ -44,7 +44,7 @@ def test_deleting_a_workflow_deletes_its_settling_job(
             f"{JOBS}?workflow={workflow_id}", data | {"select_across": int(form == "select all")}
         )
         assert (REMOVES_ONE in get_page_text(page)) != has_finished
-        assert submit(superuser_client, page) == ["4 jobs deleted."]
+        assert submit(superuser_client, page) == ["4 jobs changed (4 deleted)."]
     assert Job.objects.count() == Job.objects.filter(pk__lt=workflow_id).count() == 4
     assert not Prerequisite.objects.filter(job_id=settling_id).exists()
     assert count_compensations() == 0
@@ -76,7 +76,10 @@ def test_moving_a_queue_also_moves_its_pending_compensations(form: str, superuse
         assert out.startswith("3 jobs changed")
     else:
         page = select_all(superuser_client, "move_jobs", "?queue=default")
-        assert submit(superuser_client, page, queue="reports", priority="5")[0] == "3 jobs were moved."
+        assert (
+            submit(superuser_client, page, queue="reports", priority="5")[0]
+            == "3 jobs changed (2 blocked, 1 ready)."
+        )
     operations.cancel(first_id)
     assert count_compensations() == 1
     compensation = Job.objects.filter(task__in=[SETTLE_TASK, undo.module_path])

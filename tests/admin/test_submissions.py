@@ -73,7 +73,7 @@ def test_repeated_confirmation_reports_the_first_result(superuser_client: Client
     page = superuser_client.post(
         JOBS, {"action": "retry_jobs", "select_across": "1", "_selected_action": "1"}
     )
-    assert submit_twice(superuser_client, JOBS, get_form_data(page)) == ["120 jobs will run again."]
+    assert submit_twice(superuser_client, JOBS, get_form_data(page)) == ["120 jobs changed (120 ready)."]
 
 
 def test_message_is_shown_once_if_both_responses_arrive(superuser_client: Client) -> None:

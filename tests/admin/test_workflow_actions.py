@@ -79,8 +79,8 @@ def test_bulk_cancellation_in_the_admin_undoes_every_workflow(superuser_client: 
     page = select_all(superuser_client, "cancel_jobs", f"?state=unfinished&{query}")
     text = get_page_text(page)
     assert "Cancel 80 jobs? This starts the on_failure steps of 40 workflows, which ends Retry" in text
-    assert "left out" not in text and SETTLE_TASK not in text
-    assert submit(superuser_client, page) == ["80 jobs were cancelled."]
+    assert "skipped" not in text and SETTLE_TASK not in text
+    assert submit(superuser_client, page) == ["80 jobs changed (80 cancelled)."]
     assert count_compensations() == 40
 
 
@@ -128,7 +128,7 @@ def test_deletion_says_first_that_it_removes_a_compensation(superuser_client: Cl
     assert dry_run.startswith(f"{REMOVES_ONE}\nWould apply delete to 4 jobs")
     page = select_all(superuser_client, "delete_selected")
     assert REMOVES_ONE in get_page_text(page) and "This starts" not in get_page_text(page)
-    assert submit(superuser_client, page) == ["4 jobs deleted."]
+    assert submit(superuser_client, page) == ["4 jobs changed (4 deleted)."]
     enqueue_half_finished()
     assert run_jobs_command("delete", "--where=tenant=4")[0] == f"{REMOVES_ONE}\n4 jobs changed (4 deleted)\n"
     assert not Job.objects.exists()
@@ -180,7 +180,7 @@ def test_workflow_without_compensation_is_cancelled_without_a_question(
 def test_settling_job_is_neither_cancelled_nor_counted(superuser_client: Client) -> None:
     *_, blocked, settling = enqueue_half_finished()
     page = superuser_client.post(JOBS, {"action": "cancel_jobs", "_selected_action": [blocked, settling]})
-    assert "Cancel 1 job?" in get_page_text(page) and "1 other job is left out" in get_page_text(page)
+    assert "Cancel 1 job?" in get_page_text(page) and "1 skipped: the job undoes" in get_page_text(page)
     with pytest.raises(CommandError, match="Some jobs were not changed"):
         run_jobs_command("cancel", str(settling))
     assert count_compensations() == 0
@@ -205,10 +205,10 @@ def test_workflow_of_thousands_of_jobs_is_cancelled_and_retried_with_the_confirm
     pk = step.s().then(group([step.s()] * 2_099)).enqueue().workflow_id
     page = superuser_client.post(f"{JOBS}{pk}/cancel-workflow/")
     assert "Cancel 2,100 jobs?" in get_page_text(page)
-    assert submit(superuser_client, page) == ["2,100 jobs were cancelled."]
+    assert submit(superuser_client, page) == ["2,100 jobs changed (2,100 cancelled)."]
     page = select_all(superuser_client, "retry_jobs", f"?q=workflow%3D{pk}")
     assert "Retry 2,100 jobs?" in get_page_text(page) and f"Workflow: #{pk}" in get_page_text(page)
-    assert submit(superuser_client, page) == ["2,100 jobs will run again."]
+    assert submit(superuser_client, page) == ["2,100 jobs changed (2,099 blocked, 1 ready)."]
     assert run_jobs_command("cancel", f"--workflow={pk}")[0] == "2,100 jobs changed (2,100 cancelled)\n"
 
 
@@ -217,12 +217,12 @@ def test_workflow_of_thousands_of_jobs_is_cancelled_and_retried_with_the_confirm
 @pytest.mark.parametrize(
     ("action", "state", "result"),
     [
-        ("retry_jobs", "failed", "will run again"),
-        ("cancel_jobs", "ready", "were cancelled"),
-        ("run_jobs_now", "scheduled", "are now due"),
-        ("move_jobs", "ready", "were moved"),
+        ("retry_jobs", "failed", "ready"),
+        ("cancel_jobs", "ready", "cancelled"),
+        ("run_jobs_now", "scheduled", "ready"),
+        ("move_jobs", "ready", "ready"),
         ("delete_selected", "done", "deleted"),
-        ("failure group", "failed", "will run again"),
+        ("failure group", "failed", "ready"),
     ],
 )
 def test_every_confirmation_accepts_thousands_of_jobs(
@@ -239,7 +239,7 @@ def test_every_confirmation_accepts_thousands_of_jobs(
     else:
         page = select_all(superuser_client, action)
     values = {"priority": "3"} if action == "move_jobs" else {}
-    assert submit(superuser_client, page, **values) == [f"2,100 jobs {result}."]
+    assert submit(superuser_client, page, **values) == [f"2,100 jobs changed (2,100 {result})."]
 
 
 def test_cancelling_a_workflow_does_not_count_a_job_that_is_already_stopping(
@@ -250,7 +250,7 @@ def test_cancelling_a_workflow_does_not_count_a_job_that_is_already_stopping(
     operations.cancel(pk)
     page = superuser_client.post(f"{JOBS}{pk}/cancel-workflow/")
     assert "Cancel 1 job?" in get_page_text(page)
-    assert submit(superuser_client, page) == ["1 job was cancelled."]
+    assert submit(superuser_client, page) == ["1 job changed (1 cancelled)."]
 
 
 def test_button_of_a_finished_workflow_says_so(superuser_client: Client) -> None:
@@ -265,6 +265,6 @@ def test_run_now_does_not_call_a_blocked_step_due(superuser_client: Client) -> N
     later = step.using(run_after=timezone.now() + timedelta(days=1))
     pk = chain(step.s(), later.s()).enqueue().last.id
     assert get_messages(superuser_client.post(f"{JOBS}{pk}/run_now/", follow=True)) == [
-        "1 job will run as soon as its earlier steps and its limit allow."
+        "1 job changed (1 blocked)."
     ]
     assert Job.objects.get(pk=pk).state == "blocked"

@@ -93,7 +93,7 @@ def test_header_box_asks_first_and_a_double_click_reports_the_change(checker: Pa
         checker.page.click("button[name=index]")
     assert "Cancel 4 jobs?" in checker.page.inner_text("#content")
     assert not Job.objects.filter(state="cancelled").exists()
-    assert click_twice(checker, "Yes, I’m sure") == "4 jobs were cancelled."
+    assert click_twice(checker, "Yes, I’m sure") == "4 jobs changed (4 cancelled)."
 
 
 def test_drain_says_what_happens_to_long_jobs(checker: PageChecker) -> None:
