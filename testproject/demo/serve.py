@@ -16,7 +16,7 @@ from .fenced_scenario import FencedScenario, is_receipts_queue_paused
 from .limits import DemoFailed, defer_signals, exclusive_demo_lock, time_limit
 from .orders import enqueue_receipts, place_orders, reset_demo_user
 from .screen import DemoConsole
-from .workload import enqueue_traffic, simulate_statistics_before_slowdown, temporary_schedule
+from .workload import add_sample_schedule, enqueue_traffic, simulate_statistics_before_slowdown
 
 HOST = "127.0.0.1"
 WORKER_FLAGS = {
@@ -51,7 +51,8 @@ def serve(file: IO[str], *, orders: int, port: int) -> None:
         for name, flags in WORKER_FLAGS.items():
             cluster.start_command(name, f"runworker --worker-id {name} --shutdown-timeout 1 {flags}")
         cluster.wait(lambda: _is_port_in_use(port), "the web server starts")
-        with temporary_schedule(), suppress(KeyboardInterrupt):
+        add_sample_schedule()
+        with suppress(KeyboardInterrupt):
             print(
                 f"\nDashboard  http://{HOST}:{port}{reverse('admin:app_list', args=['django_pgqueue'])}",
                 file=file,

@@ -6,8 +6,6 @@ import math
 import random
 import secrets
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 
 from django.utils import timezone
@@ -176,13 +174,8 @@ def simulate_statistics_before_slowdown() -> None:
         )
 
 
-@contextmanager
-def temporary_schedule() -> Iterator[None]:
-    """Schedule a periodic task until the block exits."""
-    schedule, _ = Schedule.objects.get_or_create(
+def add_sample_schedule() -> None:
+    """Schedule a periodic task, unless an earlier run has. The user's changes to that schedule stay."""
+    Schedule.objects.get_or_create(
         name="demo order summary", defaults={"task": summarize_orders.module_path, "rule": "* * * * *"}
     )
-    try:
-        yield
-    finally:
-        schedule.delete()

@@ -84,6 +84,16 @@ def test_server_starts_while_a_queue_is_paused_and_keeps_the_pause(env, queue):
     assert "the queue receipts is paused" in manage(env, "demo").stderr
 
 
+def test_sample_schedule_keeps_its_changes_at_a_restart(env):
+    with serve_demo(env):
+        manage(env, "pgqueue", "schedules", "disable", "demo order summary").check_returncode()
+    with serve_demo(env):
+        assert re.search(
+            r"demo order summary.*disabled|disabled.*demo order summary",
+            manage(env, "pgqueue", "schedules", "list").stdout,
+        )
+
+
 def test_server_offers_the_tasks_of_the_workload_but_not_of_the_lab(env):
     cookies = CookieJar()
     browser = build_opener(HTTPCookieProcessor(cookies), ProxyHandler({}))
