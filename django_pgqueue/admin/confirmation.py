@@ -33,7 +33,7 @@ from ..operations.transitions import JobOperation
 from ..operations.workers import queue_has_worker
 from . import display
 from .arguments import format_listed_arguments
-from .base import ReadOnlyAdmin, describe_change, get_job_redactor
+from .base import ReadOnlyAdmin, WholeNumberField, describe_change, get_job_redactor
 
 CONFIRM_LABEL = gettext_lazy("Yes, I’m sure")
 # The hidden fields that record what a page showed. They use signing.dumps() for its compression, which keeps the
@@ -56,7 +56,7 @@ class MoveJobsForm(forms.Form):
         widget=forms.TextInput({"list": "pgqueue-queues", "autocomplete": "off"}),
         help_text=gettext_lazy("Leave blank to keep the current value."),
     )
-    priority = forms.IntegerField(
+    priority = WholeNumberField(
         label=gettext_lazy("Priority"),
         required=False,
         min_value=PRIORITY.minimum,

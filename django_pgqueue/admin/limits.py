@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -21,12 +22,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..conf import get_health_thresholds
-from ..constants import BURST, LIMIT_CONCURRENCY, ORDERED, State
+from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, ORDERED, State
 from ..db.routing import get_queue_database
 from ..formatting import format_duration
 from ..models import Job, LimitState
 from . import display
-from .base import ChangeTrackingModelForm, get_job_redactor
+from .base import ChangeTrackingModelForm, WholeNumberField, get_job_redactor
 from .changelist import BoundedChangeList
 from .filters import ChoiceFilter
 from .status_page import StatusPage, StatusPageAdmin, render_details
@@ -38,7 +39,8 @@ lazy from ..monitoring.stalls import fetch_stalled_limits
 lazy from ..operations.limits import resume_limit, save_limit_overrides
 lazy from ..parsing import parse_rate
 lazy from ..redaction import REDACTED
-lazy from ..tasks.limits import get_default_rate_limit_burst, may_be_shared_limit_key
+lazy from ..tasks.limits import find_declared_rules, get_default_rate_limit_burst, list_declared_keys
+lazy from ..tasks.registry import discover_tasks
 
 if TYPE_CHECKING:
     from .rows import LimitRow
@@ -55,7 +57,7 @@ def limit_key(limit: LimitRow) -> str:
 def _is_used_only_by_spend(limit: LimitRow) -> bool:
     """Return whether the rate was stored by `spend()`, and no task or job has the key."""
     has_jobs = limit.job_id or limit.concurrency is not None or limit.active.value or limit.blocked.value
-    return limit.rate is not None and not (has_jobs or may_be_shared_limit_key(limit.key))
+    return limit.rate is not None and not (has_jobs or find_declared_rules([limit.key]))
 
 
 def _classify_limit(limit: LimitRow) -> tuple[str, str, str]:
@@ -88,6 +90,15 @@ def _describe_debt(limit: LimitRow) -> str:
         "Calls of spend() have left a debt that lasts %(time)s. Resume forgives it, unless there is a pause."
     )
     return text % {"time": format_duration(limit.status.in_debt_for)} if limit.status.in_debt_for else ""
+
+
+def _describe_unknown_key(limit: LimitRow) -> str:
+    text = _(
+        "No task declares a limit with this key, so check its spelling. A task's own key starts with the task's path,"
+        " as in shop.tasks.send:tenant-42."
+    )
+    is_used = limit.active.value or limit.blocked.value or limit.job_id
+    return text if limit.concurrency is None and limit.rate is None and not is_used else ""
 
 
 def _describe_pause(limit: LimitRow) -> str:
@@ -220,18 +231,10 @@ class RateField(forms.Field):
             raise ValidationError(message % {"reason": error}) from None
 
 
-class BurstField(forms.FloatField):
-    """A burst, which is stored as a float but is normally an integer."""
-
-    def prepare_value(self, value: Any) -> Any:
-        """Show 5 instead of 5.0."""
-        return int(value) if isinstance(value, float) and value.is_integer() else value
-
-
 class LimitOverrideForm(ChangeTrackingModelForm):
     """The form for manually overriding a concurrency or rate limit. Blank fields keep the values set in code."""
 
-    concurrency_override = forms.IntegerField(
+    concurrency_override = WholeNumberField(
         label=gettext_lazy("Concurrency"),
         min_value=0,
         max_value=LIMIT_CONCURRENCY.maximum,
@@ -249,7 +252,7 @@ class LimitOverrideForm(ChangeTrackingModelForm):
             "Leave blank to use the task's value."
         ),
     )
-    burst_override = BurstField(
+    burst_override = WholeNumberField(
         label=gettext_lazy("Burst"),
         min_value=BURST.minimum,
         max_value=BURST.maximum,
@@ -265,6 +268,8 @@ class LimitOverrideForm(ChangeTrackingModelForm):
         limit = self.instance
         if not limit.is_burst_explicit and limit.burst_override == self._choose_burst(limit.rate_override):
             self.initial["burst_override"] = None
+        elif limit.burst_override:
+            self.initial["burst_override"] = int(limit.burst_override)  # The column is a float.
 
     def clean(self) -> dict[str, Any]:
         """Refuse a change that would have no effect, and set `changes` to the columns to save."""
@@ -349,7 +354,7 @@ class LimitAdmin(StatusPageAdmin):
         return StatusPage(
             title=_("Limit %(key)s") % {"key": obj.shown_key},
             badge=limit_state(obj),
-            summary=[_describe_pause(obj), _classify_limit(obj)[2], debt],
+            summary=[_describe_pause(obj), _classify_limit(obj)[2], debt, _describe_unknown_key(obj)],
             buttons=[(url, _("Resume"))] if can_resume else [],
             buttons_submit_form=True,
             jobs_url=display.admin_url("job_changelist", limit_key=obj.shown_key),
@@ -377,12 +382,35 @@ class LimitAdmin(StatusPageAdmin):
         elif limit.status.paused_for:
             self.log_change(request, limit, _("Resumed"))
             self.message_user(request, _("Resumed the limit. The job that paused it keeps its delay."))
+            if (status := fetch_limit_settings([limit.key], using=get_queue_database())[0]).is_held:
+                text = _("The limit is ordered, so its jobs still wait for job {job}, which is not due yet.")
+                job = display.render_job_link(status.head_id)
+                self.message_user(request, format_html(text, job=job), messages.WARNING)
         else:
             self.log_change(request, limit, _("Forgave the debt"))
             self.message_user(
                 request, _("Forgave the debt. The jobs that wait in spend() book their turns again.")
             )
         return HttpResponseRedirect(self.with_preserved_filters(request, url))
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show the list, and offer the searched key and the declared ones, which have rows only while they are used."""
+        if self.get_queryset(request).query.where or not self.has_change_permission(request):
+            return super().changelist_view(request, extra_context)
+        discover_tasks()
+        term = request.GET.get("q", "").strip()
+        declared = {"…".join(texts): len(texts) == 1 for texts in list_declared_keys()}
+        keys = {term: True} if _may_add_key(term) else {}
+        keys |= {key: is_constant for key, is_constant in declared.items() if _has_words(key, term)}
+        stored = set(self.get_queryset(request).filter(pk__in=keys).values_list("pk", flat=True))
+        unused = [
+            (key, display.admin_url("limitstate_change", key) if keys[key] else "", key in declared)
+            for key in keys
+            if key not in stored
+        ]
+        return super().changelist_view(request, {"unused_keys": unused, **(extra_context or {})})
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """Return the change list class that sorts by blocked jobs."""
@@ -416,9 +444,15 @@ class LimitAdmin(StatusPageAdmin):
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> LimitRow | None:
-        """Return the limit with its status attached, or None if it does not exist."""
-        limit = super().get_object(request, _unmask_key(object_id), from_field)
-        return limit and _attach_status_to_limits([limit], self.admin_site)[0]
+        """Return the limit with its status attached. Without a row it is unsaved, unless a project filters the rows."""
+        key = _unmask_key(object_id)
+        if limit := super().get_object(request, key, from_field):
+            return _attach_status_to_limits([limit], self.admin_site)[0]
+        if self.get_queryset(request).query.where or not _may_add_key(key):
+            return None
+        (unsaved,) = _attach_status_to_limits([cast("LimitRow", LimitState(key=key))], self.admin_site)
+        unsaved.shown_key = object_id  # The user has typed it, or else it stays masked.
+        return unsaved
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
@@ -429,11 +463,10 @@ class LimitAdmin(StatusPageAdmin):
         matches, _has_duplicates = super().get_search_results(request, queryset, term)
         keys = list(matches.values_list("pk", flat=True)[:MAX_SEARCHED_KEYS])
         shown_keys = mask_limit_keys(keys, using=queryset.db, redact=get_job_redactor(self.admin_site))
-        words = term.lower().split()
         found = [
             key
             for key, shown in zip(keys, shown_keys, strict=True)
-            if shown == key or all(word in shown.lower() for word in words)
+            if shown == key or _has_words(shown, term)
         ]
         return queryset.filter(pk__in=[_unmask_key(term), *found]), False
 
@@ -449,12 +482,20 @@ class LimitAdmin(StatusPageAdmin):
             zip(keys, mask_limit_keys(keys, using=get_queue_database(), redact=redact), strict=True)
         )
 
-    def save_model(
-        self, request: HttpRequest, obj: LimitState, form: LimitOverrideForm, change: bool
-    ) -> None:
+    def save_model(self, request: HttpRequest, obj: LimitRow, form: LimitOverrideForm, change: bool) -> None:
         """Save only the changed overrides, because workers update the other columns concurrently."""
         if form.changes:
             save_limit_overrides(obj.key, form.changes, by=request.user.get_username())
+            redact = get_job_redactor(self.admin_site)  # The history must not record a secret that was typed.
+            (obj.shown_key,) = mask_limit_keys([obj.key], using=get_queue_database(), redact=redact)
+
+
+def _may_add_key(key: str) -> bool:
+    return 0 < len(key) <= MAX_LIMIT_KEY and REDACTED not in key and "\x00" not in key
+
+
+def _has_words(key: str, search_term: str) -> bool:
+    return all(word in key.lower() for word in search_term.lower().split())
 
 
 def _copy_with_shown_key(limit: LimitRow) -> LimitRow:
@@ -480,8 +521,20 @@ def _attach_status_to_limits(limits: list[LimitRow], site: admin.AdminSite) -> l
     stalls = {stall.key: stall for stall in stalled}
     statuses = counted or fetch_limit_settings(keys, using=using)
     shown_keys = mask_limit_keys(keys, using=using, redact=get_job_redactor(site))
+    unseen = [limit.key for limit in limits if limit.concurrency is None and limit.rate is None]
+    rules = {rule.key: rule for rule in find_declared_rules(unseen)}
     for limit, status, shown_key in zip(limits, statuses, shown_keys, strict=True):
         limit.status, limit.stall = status, stalls.get(limit.key)
+        if rule := rules.get(limit.key):  # No worker has copied the declared values yet.
+            limit.concurrency, limit.rate, limit.burst = rule.concurrency, rule.rate, rule.burst
+            concurrency = (rule.concurrency or None) if status.concurrency is None else status.concurrency
+            limit.status = replace(
+                status,
+                concurrency=concurrency,
+                rate=status.rate or rule.rate,
+                burst=limit.burst_override or rule.burst,
+                is_ordered=rule.concurrency == ORDERED,
+            )
         limit.shown_key = shown_key
         # Decide this now, because an invalid form changes the instance.
         limit.is_overridden = limit.has_overrides

@@ -28,7 +28,7 @@ from ..db.routing import get_queue_database
 from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
 from . import display
-from .base import ChangeTrackingModelForm
+from .base import ChangeTrackingModelForm, WholeNumberField
 from .changelist import BoundedChangeList
 from .status_page import StatusPage, StatusPageAdmin, render_details
 lazy from ..monitoring.job_story.history import format_timestamp
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 @admin.display(description=gettext_lazy("queue"))
 def queue_display_name(queue: Queue | QueueStatus) -> str:
     """Show the queue name, or a descriptive label for the wildcard `*`."""
-    return _("all queues") if queue.name == ALL_QUEUES else str(queue.name)
+    return str(Queue(name=queue.name))
 
 
 def _render_health_badge(queue: QueueOverview) -> str:
@@ -165,7 +165,7 @@ class QueueForm(ChangeTrackingModelForm):
         widget=AccessibleSplitDateTime,
         help_text=gettext_lazy("Leave blank to pause the queue until it is resumed manually."),
     )
-    concurrency = forms.IntegerField(
+    concurrency = WholeNumberField(
         label=gettext_lazy("Concurrency limit"),
         required=False,
         min_value=LIMIT_CONCURRENCY.minimum,
@@ -273,6 +273,10 @@ class QueueAdmin(StatusPageAdmin):
                 *_build_statistics(obj.overview),
             ],
         )
+
+    def get_history_names(self, names: dict[str, str]) -> dict[str, str]:
+        """Show `*` as "all queues", in the reader's language."""
+        return {name: str(Queue(name=name)) for name in names}
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URLs for the "Pause" and "Resume" buttons."""

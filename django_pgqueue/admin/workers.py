@@ -230,6 +230,15 @@ class WorkerAdmin(StatusPageAdmin):
             details=render_details(obj, DETAILS),
         )
 
+    def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Show the worker's page, or the list if the worker has exited, which removes its row."""
+        if self.get_object(request, unquote(object_id)) or not self.has_view_permission(request):
+            return super().change_view(request, object_id, *args, **kwargs)
+        self.message_user(request, _("Worker %(id)s has exited.") % {"id": unquote(object_id)[:200]})
+        return HttpResponseRedirect(
+            self.with_preserved_filters(request, display.admin_url("worker_changelist"))
+        )
+
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Drain" button."""
         return [self.route("<path:worker_id>/drain/", self.drain_view, "drain"), *super().get_urls()]

@@ -4,7 +4,7 @@ from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from ..constants import MAX_ACTOR, MAX_QUEUE_NAME
+from ..constants import ALL_QUEUES, MAX_ACTOR, MAX_QUEUE_NAME
 
 
 class Queue(models.Model):
@@ -36,4 +36,4 @@ class Queue(models.Model):
         ]
 
     def __str__(self) -> str:
-        return str(self.name)
+        return str(_("all queues") if self.name == ALL_QUEUES else self.name)

@@ -6,7 +6,7 @@ again. It is salted with SECRET_KEY, so that nobody can test guesses against it.
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any
@@ -33,7 +33,7 @@ from ..tasks.arguments import (
 from ..tasks.limits import Limit, get_shared_limits
 from ..tasks.options import get_extra_options
 from ..tasks.parameter_names import get_parameters
-from ..tasks.registry import discover_tasks, find_imported_task, get_task_provider
+from ..tasks.registry import discover_tasks, find_imported_task, get_imported_tasks, get_task_provider
 from ..tasks.tenants import get_schema_prefix
 from .arguments import MAX_BATCHED_PAYLOAD_CHARS, JobValueReader
 
@@ -44,6 +44,7 @@ MAX_READ_CHARS = 4_000_000
 
 # Find one job for each limit key, through pgqueue_job_blocked, pgqueue_job_limited or the limit's row. Takes no locks.
 # The scheduled jobs are read at most once, and only if that fails. `id + 0` avoids a walk of the primary key.
+# The last column is true if an override has created the row, and neither a job nor `spend()` has used it.
 JOBS_OF_LIMITS = f"""
     WITH delayed AS MATERIALIZED (
         SELECT limit_key, min(id + 0) AS id FROM django_pgqueue_job
@@ -51,8 +52,10 @@ JOBS_OF_LIMITS = f"""
     SELECT k.key, COALESCE(
         (SELECT j.id FROM django_pgqueue_job AS j WHERE {BLOCKED_JOB_KEY} = k.key ORDER BY (-j.priority), j.id LIMIT 1),
         (SELECT min(j.id + 0) FROM django_pgqueue_job AS j WHERE {ACTIVE_JOB_KEY} = k.key),
-        (SELECT l.job_id FROM django_pgqueue_limitstate AS l WHERE l.key = k.key),
-        (SELECT id FROM delayed WHERE limit_key = k.key))
+        (SELECT NULLIF(l.job_id, 0) FROM django_pgqueue_limitstate AS l WHERE l.key = k.key),
+        (SELECT id FROM delayed WHERE limit_key = k.key)
+    ), (SELECT l.set_at IS NOT NULL AND l.job_id IS NULL AND l.rate IS NULL
+        FROM django_pgqueue_limitstate AS l WHERE l.key = k.key)
     FROM unnest(%(keys)s::text[]) AS k (key)
 """
 
@@ -61,12 +64,18 @@ def mask_limit_keys(
     keys: Sequence[str], *, using: str, redact: Callable[[Any], Any] = redact_secrets
 ) -> list[str]:
     """Return each limit key as operators may see it."""
-    job_ids = dict(fetch_all(JOBS_OF_LIMITS, {"keys": list(keys)}, using)) if keys else {}
-    return mask_job_keys([(job_ids[key], key) for key in keys], using=using, redact=redact)
+    rows = fetch_all(JOBS_OF_LIMITS, {"keys": list(keys)}, using) if keys else []
+    job_ids = {key: job_id for key, job_id, _is_typed in rows}
+    typed = {key for key, job_id, is_typed in rows if is_typed and job_id is None}
+    return mask_job_keys([(job_ids[key], key) for key in keys], using=using, redact=redact, typed=typed)
 
 
 def mask_job_keys(
-    keys: Sequence[tuple[int | None, str]], *, using: str, redact: Callable[[Any], Any] = redact_secrets
+    keys: Sequence[tuple[int | None, str]],
+    *,
+    using: str,
+    redact: Callable[[Any], Any] = redact_secrets,
+    typed: Collection[str] = (),
 ) -> list[str]:
     """Return each key as operators may see it. `keys` has pairs of a job's ID and its unique key or limit key."""
     if not keys:
@@ -80,7 +89,7 @@ def mask_job_keys(
     return [
         mask_key(key, job.task, job.text, reader, is_unique=key == job.unique_key)
         if (job := jobs.get(job_id or 0)) and key in (job.unique_key, job.limit_key)
-        else mask_key(key, None, None, reader, is_unused=job_id is None)
+        else mask_key(key, None, None, reader, is_unused=job_id is None, is_typed=key in typed)
         for job_id, key in keys
     ]
 
@@ -93,10 +102,11 @@ def mask_key(
     *,
     is_unique: bool = False,
     is_unused: bool = False,
+    is_typed: bool = False,
 ) -> str:
     """Return the key or its mask. `path` and `payload` belong to a job that has the key, if one was found.
 
-    A key `is_unused` if no worker has seen it and no job waits with it, so that an operator has typed it.
+    A key `is_unused` if no worker has seen it and no job waits with it. It `is_typed` if only an override has it.
     """
     discover_tasks()
     task = reader.find_task(path) if path else find_imported_task(key.partition(":")[0])
@@ -113,10 +123,11 @@ def mask_key(
     names = [name for _prefix, template in templates for name in get_placeholder_names(template)]
     if redact_secrets(key) != key or any(map(is_secret, names)):
         is_shown = False
-    elif is_unused and rules == templates:
-        parameters = get_parameters(task) if task else ()
-        is_shown = not (
-            any(map(is_secret, parameters)) or (task and get_extra_options(task).sensitive_arguments)
+    elif is_typed or (is_unused and rules == templates):
+        is_shown = not any(
+            get_extra_options(each).sensitive_arguments
+            or (not templates and any(map(is_secret, get_parameters(each))))
+            for each in ([task] if task else _find_tasks_with_key_functions(rules))
         )
     elif path is None or payload is None:
         # No job is left to compare the key with. Trust only a template, and only if it formatted no dictionary.
@@ -128,6 +139,13 @@ def mask_key(
     starts = ["", f"{path}:", *(prefix + get_fixed_texts(rule)[0] for prefix, rule in rules)]
     start = max((text for text in starts if key.startswith(text) and redact_secrets(text) == text), key=len)
     return start + build_key_mask(key)
+
+
+def _find_tasks_with_key_functions(rules: Sequence[tuple[str, KeyRule]]) -> Iterator[Task]:
+    functions = [rule for _prefix, rule in rules if callable(rule)]
+    for task in get_imported_tasks() if functions else ():
+        if isinstance(limit := get_extra_options(task).limit, Limit) and limit.key in functions:
+            yield task
 
 
 def _iter_key_rules(

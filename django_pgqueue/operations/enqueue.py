@@ -15,6 +15,7 @@ from django.tasks.exceptions import InvalidTask
 from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
+from ..compat import Task
 from ..constants import MAX_ACTOR, EventKind
 from ..db.errors import first_line_of_error
 from ..exceptions import InvalidPayload
@@ -25,10 +26,19 @@ from ..serialization import (
     normalize_arguments,
     sanitize_text,
 )
-from ..tasks.arguments import check_task_arguments
+from ..tasks.arguments import check_task_arguments, get_task_signature
 from ..tasks.backends import get_database_for_new_jobs
 from ..tasks.base import PgTask
+from ..tasks.parameter_names import get_parameters
 from ..tasks.registry import find_discovered_task, get_imported_task_paths
+
+# The annotations that are checked, each with the types that it accepts and an example.
+_PLAIN_TYPES: dict[type, tuple[tuple[type, ...], str]] = {
+    int: ((int,), "42"),
+    float: ((int, float), "1.5"),
+    str: ((str,), '"text"'),
+    bool: ((bool,), "true"),
+}
 
 
 class CannotEnqueue(ValueError):
@@ -66,10 +76,30 @@ def enqueue_task(
         if locations := [location for location, _text in find_placeholders(args, kwargs)]:
             raise build_placeholder_error(locations)
         check_task_arguments(task, args, kwargs)
+        check_argument_types(task, args, kwargs)
         return _enqueue_and_record(task, args, kwargs, by=by)
     except (InvalidPayload, InvalidTask, TypeError) as error:
         message = _("The job was not enqueued: %(error)s.") % {"error": str(error).removesuffix(".")}
         raise CannotEnqueue(message) from error
+
+
+@sensitive_variables()
+def check_argument_types(task: Task, args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Raise CannotEnqueue if an argument of a valid call contradicts an `int`, `float`, `str` or `bool` annotation."""
+    signature = get_task_signature(task.func, task.takes_context)
+    # Without a signature, a decorator may add positional arguments, so only the keywords have known parameters.
+    values = signature.bind(*args, **kwargs).arguments if signature else kwargs
+    for name, item in (signature.parameters if signature else get_parameters(task)).items():
+        if (
+            name not in values
+            or values[name] is item.default
+            or item.kind in (item.VAR_POSITIONAL, item.VAR_KEYWORD)
+        ):
+            continue
+        for plain, (accepted, example) in _PLAIN_TYPES.items():
+            if item.annotation in (plain, plain.__name__) and type(values[name]) not in accepted:
+                text = _("The argument %(name)s must be of type %(type)s, such as %(example)s.")
+                raise CannotEnqueue(text % {"name": name, "type": plain.__name__, "example": example})
 
 
 def _enqueue_and_record(

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.db import transaction
 from django.test import Client
 from django.utils import translation
 
@@ -27,6 +28,22 @@ def notify(context: Any, order_id: int, password: str = "default-secret", option
 
 @task(sensitive_arguments=["phrase"])
 def unlock(vault: str, phrase: str = "") -> None: ...
+
+
+@task
+def import_catalog(
+    supplier: str,
+    pages: int = 1,
+    share: float = 1.0,
+    is_full: bool = False,
+    limit: int = None,
+    since: int | None = None,
+) -> None: ...
+
+
+@task
+@transaction.atomic
+def decorated(pages: int) -> None: ...
 
 
 ENQUEUE = f"{JOBS}enqueue/?task={notify.module_path}"
@@ -124,3 +141,38 @@ def test_tasks_page_links_to_the_form_if_the_user_may_enqueue_the_task(
         html = make_staff_client("view_job", "enqueue_job").get(url).content.decode()
         assert ENQUEUE in html and f"enqueue/?task={unlock.module_path}" not in html
         assert "enqueue/" not in make_staff_client("view_job").get(url).content.decode()
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("pages", "three", "int"),
+        ("pages", "3", "int"),
+        ("pages", 3.0, "int"),
+        ("pages", True, "int"),
+        ("pages", None, "int"),
+        ("share", "1.5", "float"),
+        ("supplier", 7, "str"),
+        ("is_full", "false", "bool"),
+        ("is_full", 0, "bool"),
+        ("share", 2, None),
+        ("limit", None, None),
+        ("since", "never", None),
+    ],
+)
+def test_plain_annotations_are_checked(
+    superuser_client: Client, name: str, value: Any, expected: str | None
+) -> None:
+    url = f"{JOBS}enqueue/?task={import_catalog.module_path}"
+    text = get_text(post(superuser_client, url, **{"supplier": "acme", name: value}))
+    assert (f"The argument {name} must be of type {expected}" if expected else "Enqueued job") in text
+    assert Job.objects.exists() == (expected is None)
+
+
+def test_positional_and_decorated_arguments_are_checked(superuser_client: Client) -> None:
+    url = f"{JOBS}enqueue/?task="
+    for page in (
+        superuser_client.post(url + import_catalog.module_path, {"args": '["acme", "three"]'}),
+        post(superuser_client, url + decorated.module_path, pages="three"),
+    ):
+        assert "The argument pages must be of type int, such as 42." in get_text(page)

@@ -194,3 +194,18 @@ def test_added_and_deleted_schedule_is_listed_only_for_its_database(
     assert get_rows(superuser_client, f"{SCHEDULES}{pk}/history/?database=other") == []
     rows = [("admin", "weekly", "Deletion [default]"), ("admin", "weekly", "Addition [default]")]
     assert get_rows(superuser_client, f"{SCHEDULES}history/?database=default") == rows
+
+
+def test_history_names_all_queues(superuser_client: Client) -> None:
+    operations.pause_queue("*", by="anna")
+    superuser_client.post(f"{QUEUES}*/resume/")
+    rows = [("admin", "all queues", "Resumed"), ("anna", "all queues", "Paused")]
+    assert get_rows(superuser_client, f"{QUEUES}history/") == rows
+
+
+def test_page_of_an_exited_worker_leads_to_the_list(
+    superuser_client: Client, make_staff_client: Staff
+) -> None:
+    page = superuser_client.get(f"{WORKERS}box_3A1/change/", follow=True)
+    assert page.redirect_chain == [(WORKERS, 302)] and "Worker box:1 has exited." in page.text
+    assert make_staff_client("view_job").get(f"{WORKERS}box_3A1/change/").status_code == 403

@@ -201,3 +201,28 @@ def test_command_forgives_a_debt() -> None:
 def test_debt_of_any_size_is_shown(superuser_client: Client) -> None:
     LimitState.objects.create(key=KEY, rate=1e-8, burst=1, tokens=-1e9)
     assert "a debt that lasts" in get_page_text(superuser_client.get(PAGE))
+
+
+@task(ordered=True)
+def deliver() -> None:
+    raise Snooze(2 * HOUR, pause_limit=True)
+
+
+@pytest.mark.parametrize("place", ["admin", "command"])
+@pytest.mark.parametrize("is_held", [True, False])
+def test_resuming_an_ordered_key_names_the_job_that_holds_the_line(
+    superuser_client: Client, place: str, is_held: bool
+) -> None:
+    head = deliver.enqueue()
+    deliver.enqueue()
+    run_jobs()
+    if not is_held:
+        operations.cancel(head)
+    if place == "admin":
+        text = get_page_text(
+            superuser_client.post(f"{LIMITS}{quote(deliver.module_path)}/resume/", follow=True)
+        )
+    else:
+        text = run_command("queues", "resume-limit", deliver.module_path)
+    assert "Resumed the limit" in text and ("still wait for job" in text) == is_held
+    assert (f"still wait for job {head.id}" in text) == is_held

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from django.test import Client
 from django.contrib import admin
 
 from django_pgqueue.models import Queue, Schedule
@@ -69,3 +70,13 @@ def test_navigation_bar_is_the_only_menu_of_the_queue(superuser_client, make_job
 
 def test_sidebar_does_not_deny_the_permissions_of_a_user_without_other_apps(make_staff_client):
     assert "have permission" not in make_staff_client("view_rejection").get(f"{APP}rejection/").text
+
+
+@pytest.mark.parametrize(
+    "page",
+    ["taskstats/", "failure/groups/", "job/workflows/", "queue/history/", "job/enqueue/?task=x", "job/"],
+)
+def test_breadcrumbs_lead_to_the_dashboard(superuser_client: Client, page: str) -> None:
+    html = superuser_client.get(f"/admin/django_pgqueue/{page}").text
+    breadcrumbs = html.partition('class="breadcrumbs"')[2].partition("</ol>")[0]
+    assert '<a href="/admin/django_pgqueue/">Job queue</a>' in breadcrumbs

@@ -251,7 +251,7 @@ def test_view_only_user_cannot_preview_schedule_run_times(
     assert "is not a valid schedule" in superuser_client.get(url).json()["problem"]
     assert make_staff_client("view_schedule").get(url).status_code == 403
     text = superuser_client.get(f"{SCHEDULES}add/").content.decode()
-    assert f'data-pgqueue-preview="{url}"' in text
+    assert f'data-pgqueue-preview="{url}?schedule="' in text
     assert "django_pgqueue/schedule.js" in text
 
 

@@ -60,6 +60,17 @@ def by_tenant(tenant: str, page: int, password: str = "") -> None: ...
 def crawl(host: str) -> None: ...
 
 
+@task(limit=Limit(lambda host: host, prefix="secret-keys-host:", concurrency=1))
+def fetch(host: str) -> None: ...
+
+
+@task(
+    limit=Limit(lambda phrase: phrase, prefix="secret-keys-vault:", concurrency=1),
+    sensitive_arguments=["phrase"],
+)
+def unlock(phrase: str) -> None: ...
+
+
 ENQUEUERS: dict[str, Callable[[int], object]] = {
     "name": lambda page: by_name.enqueue(SECRET, page),
     "url": lambda page: by_url.enqueue(URL, page),
@@ -88,7 +99,8 @@ def stage_stalled_limit(enqueue: Callable[[int], object]) -> Job:
 
 
 def get_limit_url(client: Client) -> str:
-    (url,) = re.findall(rf'href="({LIMITS}[^"]+/change/)"', client.get(LIMITS).text)
+    table = client.get(LIMITS).text.partition("Also declared")[0]
+    (url,) = re.findall(rf'href="({LIMITS}[^"]+/change/)"', table)
     return html.unescape(url)
 
 
@@ -151,8 +163,10 @@ def test_unused_rate_does_not_show_the_secret() -> None:
     ("key", "is_shown"),
     [
         ("paymnets", True),
-        (f"{__name__}.crawl:example.com", False),
-        (f"{__name__}.nested:{SECRET}", False),
+        (f"{__name__}.crawl:example.com", True),
+        ("secret-keys-host:example.com", True),
+        (f"{__name__}.by_tenant:tenant-acme", True),
+        (f"secret-keys-vault:{SECRET}", False),
         (f"{__name__}.by_name:shpo-{SECRET}", False),
         (f"{__name__}.sensitive:{SECRET}", False),
         (f"feed:{URL}", False),
@@ -182,6 +196,40 @@ def test_overriding_the_masked_key_of_a_delayed_job_does_not_show_it(
     operations.set_limit(masked, concurrency=2)
     text = get_page_text(superuser_client.get(LIMITS))
     assert masked in text and SECRET not in text.lower()
+
+
+@pytest.mark.parametrize("case", ["nested", "sensitive", "name"])
+def test_idle_key_stays_masked_when_it_is_opened_and_overridden(superuser_client: Client, case: str) -> None:
+    ENQUEUERS[case](1)
+    job = Job.objects.get()
+    (masked,) = re.findall(r"Limit key: (.*)", run_jobs_command("explain", str(job.pk))[0])
+    operations.cancel(job)
+    url = f"{LIMITS}{quote(masked)}/change/"
+    texts = [get_page_html(page := superuser_client.get(url))]
+    texts.append(
+        get_page_html(
+            superuser_client.post(url, get_form_data(page) | {"concurrency_override": "3"}, follow=True)
+        )
+    )
+    assert LimitState.objects.values_list("key", "concurrency_override").get() == (job.limit_key, 3)
+    texts += iter_limit_pages(superuser_client)
+    Job.objects.all().delete()
+    texts += iter_limit_pages(superuser_client) if case != "sensitive" else ()
+    assert SECRET not in "".join(texts).lower()
+
+
+def test_typed_key_is_masked_if_the_search_for_its_jobs_times_out(
+    superuser_client: Client, monkeypatch
+) -> None:
+    monkeypatch.setattr("django_pgqueue.operations.limits._find_job_with_key", lambda key, using: 0)
+    operations.set_limit(f"{__name__}.nested:{SECRET}", concurrency=1)
+    assert SECRET not in superuser_client.get(LIMITS).text
+
+
+def test_typed_secret_is_not_recorded_in_the_history(superuser_client: Client) -> None:
+    url = f"{LIMITS}{quote(f'{by_name.module_path}:shop-{SECRET}')}/change/"
+    superuser_client.post(url, get_form_data(superuser_client.get(url)) | {"concurrency_override": "3"})
+    assert SECRET not in str(LogEntry.objects.values().get())
 
 
 def test_masked_key_can_be_overridden_and_resumed() -> None:

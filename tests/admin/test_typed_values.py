@@ -1,11 +1,12 @@
 """Tests that a form saves what was typed and nothing else, or says why it cannot."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import islice, product
 from typing import Any
 
 import pytest
 from django.test import Client
+from django.utils import timezone
 
 from django_pgqueue import Middleware, Rate, operations, task
 from django_pgqueue.constants import ORDERED
@@ -16,7 +17,7 @@ from django_pgqueue.monitoring.limits import format_rate
 from django_pgqueue.parsing import parse_rate
 from django_pgqueue.tasks.schedules import parse_schedule
 from tests.admin.helpers import Staff, get_form_data, get_form_errors, get_page_text
-from tests.admin.paths import JOBS, get_schedule_url
+from tests.admin.paths import JOBS, QUEUES, SCHEDULES, get_schedule_url
 from tests.admin.schedules import build_form_data, create_schedule
 from tests.admin.test_limits import KEY, PAGE, save_overrides
 
@@ -172,3 +173,39 @@ def test_burst_from_python_stays_although_it_is_the_default(superuser_client: Cl
     LimitState.objects.create(key=KEY, concurrency=2)
     operations.set_limit(KEY, rate=Rate(2, burst=burst))
     assert save_overrides(superuser_client, rate_override="100/s") == rule
+
+
+@pytest.mark.parametrize("text", ["1.000", "1,000", "10.0", "2.5"])
+def test_integer_with_a_separator_is_refused(superuser_client: Client, make_job: Any, text: str) -> None:
+    LimitState.objects.create(key=KEY, rate=1, burst=1)
+    errors = ["Enter a whole number, without a point or a comma."]
+    for url, name in (
+        (PAGE, "burst_override"),
+        (PAGE, "concurrency_override"),
+        (f"{QUEUES}default/change/", "concurrency"),
+    ):
+        job = make_job()
+        page = superuser_client.post(url, get_form_data(superuser_client.get(url)) | {name: text})
+        assert get_form_errors(page) == {name: errors}
+    assert superuser_client.post(f"{JOBS}{job.pk}/move/", {"priority": text}).context["form"].errors == {
+        "priority": errors
+    }
+
+
+def test_schedule_form_checks_plain_annotations(superuser_client: Client) -> None:
+    url = get_schedule_url(create_schedule())
+    data = build_form_data(superuser_client, url, arguments='{"kwargs": {"days": "thirty"}}')
+    assert get_form_errors(superuser_client.post(url, data)) == {
+        "__all__": ["The argument days must be of type int, such as 42."]
+    }
+
+
+def test_preview_of_an_unchanged_interval_has_its_next_runs(superuser_client: Client) -> None:
+    due = timezone.now() + timedelta(minutes=7)
+    schedule = create_schedule(rule="every hour", time_zone="", next_run_at=due)
+    page = superuser_client.get(get_schedule_url(schedule))
+    url = f"{SCHEDULES}preview/?schedule={schedule.pk}"
+    assert f'data-pgqueue-preview="{url}"' in page.text
+    for rule, is_kept in (("every hour", True), ("Every 60 minutes", True), ("every 2 hours", False)):
+        times = superuser_client.get(f"{url}&rule={rule}&time_zone=").json()["occurrences"]
+        assert [at in page.text for at in times] == [is_kept] * 5

@@ -107,6 +107,11 @@ class Command(BasePgQueueCommand):
                 "This limit is neither paused nor in debt. `pgqueue status` lists those that are."
             )
         self.stdout.write("Resumed the limit: ended its pause or, if it had none, forgave its debt.")
+        (limit,) = operations.limit_status([key], using=using)
+        if limit.is_held:
+            self.stdout.write(
+                f"The limit is ordered, so its jobs still wait for job {limit.head_id}, which is not due yet."
+            )
 
     def _print_table(self, queues: list[QueueOverview]) -> None:
         rows: list[tuple[str, ...]] = [
