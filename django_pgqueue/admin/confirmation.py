@@ -179,17 +179,6 @@ def select_rows(request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
     return rows
 
 
-def get_warning_for_retrying_successful_jobs(job_ids: list[int]) -> str:
-    """Return a warning if a retry would repeat jobs that succeeded, and an empty string otherwise."""
-    count = Job.objects.using(get_queue_database()).filter(pk__in=job_ids).repeated_by_retry().count()
-    text = ngettext(
-        "%(count)s job has already succeeded. Retrying it will repeat its side effects.",
-        "%(count)s jobs have already succeeded. Retrying them will repeat their side effects.",
-        count,
-    )
-    return text % {"count": format_number(count)} if count else ""
-
-
 def render_confirmation_page(
     model_admin: ReadOnlyAdmin,
     request: HttpRequest,

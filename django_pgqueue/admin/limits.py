@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Any, cast
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import Model, Q, QuerySet
 from django.db.models.functions import Now, Right
 from django.db.models.lookups import In
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -363,14 +362,11 @@ class LimitAdmin(StatusPageAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Resume" button."""
-        return [self.route("<path:limit_id>/resume/", self.resume_view, "resume"), *super().get_urls()]
+        return [self.route_button("resume", self.resume_view), *super().get_urls()]
 
-    def resume_view(self, request: HttpRequest, limit_id: str) -> HttpResponse:
+    def resume_view(self, request: HttpRequest, key: str) -> HttpResponse | None:
         """Handle the "Resume" button, which also saves what the user has typed in the limit's form."""
-        url = display.admin_url("limitstate_change", unquote(limit_id))
-        if request.method != "POST":
-            return self.redirect_without_acting(request, url)
-        limit = self.get_object(request, unquote(limit_id))
+        limit = self.get_object(request, key)
         if not self.has_change_permission(request, limit):
             raise PermissionDenied
         if limit and (errors := self.save_submitted_form(request, limit)):
@@ -391,7 +387,7 @@ class LimitAdmin(StatusPageAdmin):
             self.message_user(
                 request, _("Forgave the debt. The jobs that wait in spend() book their turns again.")
             )
-        return HttpResponseRedirect(self.with_preserved_filters(request, url))
+        return None
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any, cast
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.utils import unquote
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Model, QuerySet
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils import timezone
 from django.utils.html import format_html
@@ -281,17 +280,13 @@ class QueueAdmin(StatusPageAdmin):
     def get_urls(self) -> list[URLPattern]:
         """Add the URLs for the "Pause" and "Resume" buttons."""
         return [
-            self.route("<path:queue_id>/pause/", partial(self.pause_view, is_paused=True), "pause"),
-            self.route("<path:queue_id>/resume/", partial(self.pause_view, is_paused=False), "resume"),
+            self.route_button("pause", partial(self.pause_view, is_paused=True)),
+            self.route_button("resume", partial(self.pause_view, is_paused=False)),
             *super().get_urls(),
         ]
 
-    def pause_view(self, request: HttpRequest, queue_id: str, *, is_paused: bool) -> HttpResponse:
+    def pause_view(self, request: HttpRequest, name: str, *, is_paused: bool) -> HttpResponse | None:
         """Handle the "Pause" or "Resume" button, which also saves what the user has typed in the queue's form."""
-        name = unquote(queue_id)
-        url = display.admin_url("queue_change", name)
-        if request.method != "POST":
-            return self.redirect_without_acting(request, url)
         queue = self.get_object(request, name)
         if not self.has_change_permission(request, queue):
             raise PermissionDenied
@@ -305,9 +300,8 @@ class QueueAdmin(StatusPageAdmin):
             request.POST = data  # type: ignore[assignment]
             if errors := self.save_submitted_form(request, queue):
                 return errors
-        if self.get_object(request, name) is None:  # A queue that existed only as a pause has no page now.
-            url = display.admin_url("queue_changelist")
-        return HttpResponseRedirect(self.with_preserved_filters(request, url))
+        # A queue that existed only as a pause has no page now.
+        return None if self.get_object(request, name) else self.redirect_to_list(request)
 
     def save_model(self, request: HttpRequest, obj: QueueRow, form: QueueForm, change: bool) -> None:
         """Pause or resume the queue and set its concurrency, according to the changed form fields."""

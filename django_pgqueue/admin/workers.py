@@ -10,7 +10,7 @@ from django.contrib import admin
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db.models import QuerySet
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -235,29 +235,22 @@ class WorkerAdmin(StatusPageAdmin):
         if self.get_object(request, unquote(object_id)) or not self.has_view_permission(request):
             return super().change_view(request, object_id, *args, **kwargs)
         self.message_user(request, _("Worker %(id)s has exited.") % {"id": unquote(object_id)[:200]})
-        return HttpResponseRedirect(
-            self.with_preserved_filters(request, display.admin_url("worker_changelist"))
-        )
+        return self.redirect_to_list(request)
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL for the "Drain" button."""
-        return [self.route("<path:worker_id>/drain/", self.drain_view, "drain"), *super().get_urls()]
+        return [self.route_button("drain", self.drain_view), *super().get_urls()]
 
     def drain_view(self, request: HttpRequest, worker_id: str) -> HttpResponse:
         """Handle the request from the "Drain" button on a worker's page."""
-        page_url = display.admin_url("worker_change", unquote(worker_id))
-        if request.method != "POST":
-            return self.redirect_without_acting(request, page_url)
-        worker = self.get_object(request, unquote(worker_id))
+        worker = self.get_object(request, worker_id)
         if not (self.has_view_permission(request, worker) and self.has_drain_permission(request)):
             raise PermissionDenied
-        back_url = self.with_preserved_filters(request, page_url)
+        back_url = self.with_preserved_filters(request, display.admin_url("worker_change", worker_id))
         if worker and (page := _confirm_drain(self, request, [worker], back_url=back_url)):
             return page
-        self.drain_and_report(request, [unquote(worker_id)])
-        return HttpResponseRedirect(
-            self.with_preserved_filters(request, display.admin_url("worker_changelist"))
-        )
+        self.drain_and_report(request, [worker_id])
+        return self.redirect_to_list(request)
 
     def drain_and_report(self, request: HttpRequest, ids: Sequence[str]) -> None:
         """Ask the workers to shut down gracefully, log each request, and show the results to the user."""

@@ -33,7 +33,7 @@ from ..tasks.arguments import (
 from ..tasks.limits import Limit, get_shared_limits
 from ..tasks.options import get_extra_options
 from ..tasks.parameter_names import get_parameters
-from ..tasks.registry import discover_tasks, find_imported_task, get_imported_tasks, get_task_provider
+from ..tasks.registry import discover_tasks, find_imported_task, get_task_provider
 from ..tasks.tenants import get_schema_prefix
 from .arguments import MAX_BATCHED_PAYLOAD_CHARS, JobValueReader
 
@@ -124,10 +124,12 @@ def mask_key(
     if redact_secrets(key) != key or any(map(is_secret, names)):
         is_shown = False
     elif is_typed or (is_unused and rules == templates):
+        functions = [rule for _prefix, rule in rules if callable(rule)]
+        paths = [each for each, limit in get_shared_limits().items() if limit.key in functions]
         is_shown = not any(
             get_extra_options(each).sensitive_arguments
             or (not templates and any(map(is_secret, get_parameters(each))))
-            for each in ([task] if task else _find_tasks_with_key_functions(rules))
+            for each in filter(None, [task, *map(find_imported_task, paths)])
         )
     elif path is None or payload is None:
         # No job is left to compare the key with. Trust only a template, and only if it formatted no dictionary.
@@ -141,13 +143,6 @@ def mask_key(
     return start + build_key_mask(key)
 
 
-def _find_tasks_with_key_functions(rules: Sequence[tuple[str, KeyRule]]) -> Iterator[Task]:
-    functions = [rule for _prefix, rule in rules if callable(rule)]
-    for task in get_imported_tasks() if functions else ():
-        if isinstance(limit := get_extra_options(task).limit, Limit) and limit.key in functions:
-            yield task
-
-
 def _iter_key_rules(
     key: str, path: str | None, task: Task | None, is_unique: bool
 ) -> Iterator[tuple[str, KeyRule]]:
@@ -157,7 +152,7 @@ def _iter_key_rules(
         if options and options.unique_key is not None:
             yield get_schema_prefix(key), options.unique_key
         return
-    yield from ((limit.prefix, limit.key) for limit in get_shared_limits())
+    yield from ((limit.prefix, limit.key) for limit in get_shared_limits().values())
     if options and options.limit is not None and not isinstance(options.limit, Limit):
         yield f"{path}:", options.limit
 

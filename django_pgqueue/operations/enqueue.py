@@ -4,7 +4,7 @@ The task's path and arguments come from a person, so the path is only looked up,
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, Literal
@@ -22,23 +22,15 @@ from ..exceptions import InvalidPayload
 from ..log import log_extra, logger
 from ..models import Event
 from ..redaction import REDACTED
-from ..serialization import (
-    normalize_arguments,
-    sanitize_text,
-)
+from ..serialization import normalize_arguments, sanitize_text
 from ..tasks.arguments import check_task_arguments, get_task_signature
 from ..tasks.backends import get_database_for_new_jobs
 from ..tasks.base import PgTask
 from ..tasks.parameter_names import get_parameters
 from ..tasks.registry import find_discovered_task, get_imported_task_paths
 
-# The annotations that are checked, each with the types that it accepts and an example.
-_PLAIN_TYPES: dict[type, tuple[tuple[type, ...], str]] = {
-    int: ((int,), "42"),
-    float: ((int, float), "1.5"),
-    str: ((str,), '"text"'),
-    bool: ((bool,), "true"),
-}
+# The annotations that are checked, each with an example.
+_PLAIN_TYPES = {int: "42", float: "1.5", str: '"text"', bool: "true"}
 
 
 class CannotEnqueue(ValueError):
@@ -73,8 +65,7 @@ def enqueue_task(
     task = find_task_to_enqueue(path)
     try:
         args, kwargs = normalize_arguments(args, kwargs or {})
-        if locations := [location for location, _text in find_placeholders(args, kwargs)]:
-            raise build_placeholder_error(locations)
+        check_placeholders(args, kwargs)
         check_task_arguments(task, args, kwargs)
         check_argument_types(task, args, kwargs)
         return _enqueue_and_record(task, args, kwargs, by=by)
@@ -96,7 +87,8 @@ def check_argument_types(task: Task, args: list[Any], kwargs: dict[str, Any]) ->
             or item.kind in (item.VAR_POSITIONAL, item.VAR_KEYWORD)
         ):
             continue
-        for plain, (accepted, example) in _PLAIN_TYPES.items():
+        for plain, example in _PLAIN_TYPES.items():
+            accepted = (int, float) if plain is float else (plain,)
             if item.annotation in (plain, plain.__name__) and type(values[name]) not in accepted:
                 text = _("The argument %(name)s must be of type %(type)s, such as %(example)s.")
                 raise CannotEnqueue(text % {"name": name, "type": plain.__name__, "example": example})
@@ -207,8 +199,9 @@ def _find_placeholders(location: str, value: Any) -> Iterator[tuple[str, str]]:
         yield location, value
 
 
-def build_placeholder_error(locations: Sequence[str]) -> CannotEnqueue:
-    """Return the error for arguments that still contain the text that hid their values."""
-    return CannotEnqueue(
-        _("Redacted values must be typed again: %(names)s.") % {"names": ", ".join(locations)[:500]}
-    )
+def check_placeholders(
+    args: list[Any], kwargs: dict[str, Any], stored: Collection[tuple[str, str]] = ()
+) -> None:
+    """Raise CannotEnqueue if arguments still contain the text that hid their values, unless it is `stored` so."""
+    if names := ", ".join(found[0] for found in find_placeholders(args, kwargs) if found not in stored):
+        raise CannotEnqueue(_("Redacted values must be typed again: %(names)s.") % {"names": names[:500]})

@@ -67,15 +67,15 @@ def describe_drain(worker: WorkerStatus) -> str:
 
 def request_drain(worker_id: str, *, by: str, using: str) -> WorkerStatus:
     """Drain a worker without recording the change, which the admin does in Django's log."""
-    if not isinstance(worker_id, str) or sanitize_text(worker_id, len(worker_id)) != worker_id:
-        raise _build_unknown_worker_error(worker_id)
-    queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
-    queryset.update(
-        drain_requested_at=Now(), drain_requested_by=sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+    if isinstance(worker_id, str) and sanitize_text(worker_id, len(worker_id)) == worker_id:
+        queryset = Worker.objects.using(using).filter(pk=worker_id, drain_requested_at=None)
+        actor = sanitize_text(str(by)[:MAX_ACTOR], MAX_ACTOR)
+        queryset.update(drain_requested_at=Now(), drain_requested_by=actor)
+        for status in fetch_workers(worker_id, using=using):
+            return status
+    raise ValueError(
+        f"There is no worker {worker_id!r:.210}. It may have exited. operations.worker_status() lists the workers."
     )
-    for status in fetch_workers(worker_id, using=using):
-        return status
-    raise _build_unknown_worker_error(worker_id)
 
 
 def describe_worker_shutdown_request(worker: WorkerStatus) -> str:
@@ -88,10 +88,4 @@ def describe_worker_shutdown_request(worker: WorkerStatus) -> str:
     return _(
         "drain requested. At its next heartbeat, the worker will stop claiming jobs. It exits when its jobs have"
         " finished, or stops them at its shutdown timeout. A replacement started by a supervisor is not affected."
-    )
-
-
-def _build_unknown_worker_error(worker_id: object) -> ValueError:
-    return ValueError(
-        f"There is no worker {worker_id!r:.210}. It may have exited. operations.worker_status() lists the workers."
     )

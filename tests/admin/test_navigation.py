@@ -3,8 +3,8 @@
 import re
 
 import pytest
-from django.test import Client
 from django.contrib import admin
+from django.test import Client
 
 from django_pgqueue.models import Queue, Schedule
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied, ValidationError
+from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from ...compat import Task, get_signature
+from ...compat import Task
 from ...models import Job
 from ...operations.enqueue import (
     CannotEnqueue,
@@ -26,7 +26,8 @@ from ...operations.enqueue import (
     parse_json_arguments,
 )
 from ...redaction import REDACTED
-from ...tasks.arguments import POSITIONAL_KINDS, get_task_signature
+from ...tasks.arguments import get_task_signature
+from ...tasks.parameter_names import get_parameters
 from ..databases import add_database_to_url, get_page_database
 
 if TYPE_CHECKING:
@@ -51,19 +52,13 @@ class EnqueueForm(forms.Form):
         help_text=gettext_lazy("A JSON array with any arguments that cannot be passed by name."),
     )
 
-    def clean_kwargs(self) -> Any:
-        """Parse the JSON object."""
-        return self._parse_field("kwargs", dict)
-
-    def clean_args(self) -> Any:
-        """Parse the JSON array."""
-        return self._parse_field("args", list)
-
-    def _parse_field(self, name: str, expected: type[Any]) -> Any:
-        try:
-            return parse_json_arguments(self.cleaned_data[name], expected)
-        except CannotEnqueue as error:
-            raise ValidationError(str(error)) from None
+    def clean(self) -> None:
+        """Parse the JSON object and the JSON array."""
+        for name, text in self.cleaned_data.copy().items():
+            try:
+                self.cleaned_data[name] = parse_json_arguments(text, dict if name == "kwargs" else list)
+            except CannotEnqueue as error:
+                self.add_error(name, str(error))
 
 
 def has_enqueue_permission(request: HttpRequest) -> bool:
@@ -108,9 +103,7 @@ def enqueue_view(request: HttpRequest, *, job_admin: JobAdmin) -> HttpResponse:
 def _format_signature(task: Task, redact: Callable[[Any], Any]) -> str:
     """Format the task's name and parameters, without the context and with secret defaults redacted."""
     signature = get_task_signature(task.func, task.takes_context)
-    parameters = list((signature or get_signature(task.func)).parameters.values())
-    if signature is None and task.takes_context and parameters and parameters[0].kind in POSITIONAL_KINDS:
-        del parameters[0]
+    parameters = list((signature.parameters if signature else get_parameters(task)).values())
     for index, item in enumerate(parameters):
         if item.default is not item.empty:
             default = json.dumps(
