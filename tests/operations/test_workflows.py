@@ -118,7 +118,9 @@ def test_admin_shows_filters_and_cancels_a_workflow(admin_client) -> None:
     assert "Cancel 3 jobs?" in get_page_text(question) and Job.objects.unfinished().count() == 4
     fields = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', question.text)
     answer = admin_client.post(url, {name: unescape(value) for name, value in fields}, follow=True)
-    assert "3 jobs changed (3 cancelled)" in get_page_text(answer) and "Cancel workflow" not in get_page_text(answer)
+    assert "3 jobs changed (3 cancelled)" in get_page_text(answer) and "Cancel workflow" not in get_page_text(
+        answer
+    )
     assert Job.objects.unfinished().count() == 1
 
 

@@ -85,13 +85,14 @@ def test_server_starts_while_a_queue_is_paused_and_keeps_the_pause(env, queue):
 
 
 def test_sample_schedule_keeps_its_changes_at_a_restart(env):
+    def run_on_schedule(code):
+        schedules = "Schedule.objects.filter(name='demo order summary')"
+        return manage(env, "shell", "-c", f"print({schedules}.{code})").stdout.splitlines()[-1]
+
     with serve_demo(env):
-        manage(env, "pgqueue", "schedules", "disable", "demo order summary").check_returncode()
+        assert run_on_schedule("update(rule='0 3 * * *')") == "1"
     with serve_demo(env):
-        assert re.search(
-            r"demo order summary.*disabled|disabled.*demo order summary",
-            manage(env, "pgqueue", "schedules", "list").stdout,
-        )
+        assert run_on_schedule("get().rule") == "0 3 * * *"
 
 
 def test_server_offers_the_tasks_of_the_workload_but_not_of_the_lab(env):
