@@ -5,8 +5,8 @@ The first request claims the submission, runs the view, and saves the redirect a
 the response to the last request, so every later request waits for that outcome and repeats it.
 
 The claim and the outcome are `Event` rows, which are pruned like other events. Their `job_id` is a negative hash of the
-submission, so they belong to no job. A lock could not replace the claim, because an action commits several
-transactions, and a connection pooler does not keep a session's locks.
+submission, so they belong to no job. Pruning erases the outcome, which can contain a search, after an hour. A lock
+could not replace the claim, because an action commits several transactions, and a pooler keeps no session's locks.
 """
 
 import time
@@ -107,7 +107,7 @@ class Submission:
             raise
         except Exception:  # The view may have committed some changes.
             with suppress(DatabaseError):
-                self._add_event(PROCESSED)
+                self._add_event(PROCESSED, "error")
             raise
         if isinstance(response, HttpResponseRedirect):
             added = [
@@ -126,7 +126,7 @@ class Submission:
             return None
         note, created_at, now = outcome
         try:
-            url, added = signing.loads(note, salt=SALT)
+            url, added = signing.loads(note, salt=SALT) if note else (_get_dashboard_url(self._request), [])
         except signing.BadSignature:  # The view raised an exception.
             return _report_unknown_outcome(self._request)
         if now - created_at > DOUBLE_CLICK_PERIOD:  # The old messages may no longer be true.
@@ -159,5 +159,9 @@ def _report_unknown_outcome(request: HttpRequest) -> HttpResponse:
     )
     messages.warning(request, text)
     # The request's own URL may be a button's, which would answer that nothing has changed.
+    return HttpResponseRedirect(_get_dashboard_url(request))
+
+
+def _get_dashboard_url(request: HttpRequest) -> str:
     site_name = request.resolver_match.namespace if request.resolver_match else None
-    return HttpResponseRedirect(reverse("admin:app_list", args=["django_pgqueue"], current_app=site_name))
+    return reverse("admin:app_list", args=["django_pgqueue"], current_app=site_name)

@@ -135,11 +135,14 @@ PRUNE_WORKERS = """
     DELETE FROM django_pgqueue_worker
     WHERE seen_at + COALESCE(max_silence, '0') < statement_timestamp() - interval '1 day'
 """
+# The rows of `admin.submissions` stay, so that no form acts twice. Uses pgqueue_event_job.
+ERASE_FORM_TEXT = """UPDATE django_pgqueue_event SET note = ''
+    WHERE job_id < 0 AND note <> '' AND created_at < statement_timestamp() - interval '1 hour'"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadWorkerPruner:
-    """Delete the rows of workers whose last lease ended a day ago."""
+    """Delete the rows of workers whose last lease ended a day ago. Also erase the text of old admin forms."""
 
     using: str
 
@@ -147,6 +150,7 @@ class DeadWorkerPruner:
         """Delete the rows and return their number. Lock timeouts and errors from triggers are ignored."""
         try:
             with atomic_with_short_lock_timeout(self.using), connections[self.using].cursor() as cursor:
+                cursor.execute(ERASE_FORM_TEXT)
                 cursor.execute(PRUNE_WORKERS)
                 return int(cursor.rowcount)
         except DatabaseError as error:

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.core.management import call_command
 from django.db import connection, connections
+from django.db.models import F
 from django.test import Client
 
 from django_pgqueue.admin import submissions
@@ -90,6 +92,21 @@ def test_late_repetition_says_that_it_did_not_act(superuser_client: Client) -> N
     assert "did not act again" in message
     HistoryRecordPruner(records=Event, using="default", keep=timedelta(seconds=30)).run_once()
     assert not Event.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_text_is_erased_after_an_hour_and_the_form_still_acts_once(superuser_client: Client) -> None:
+    data = get_form_data(superuser_client.get(ENQUEUE))
+    superuser_client.post(ENQUEUE, data, follow=True)
+    Event.objects.create(job_id=0, generation=0, kind="changed", note="kept")
+    forms = Event.objects.filter(job_id__lt=0)
+    for minutes, notes in ((59, 1), (2, 0)):
+        Event.objects.update(created_at=F("created_at") - timedelta(minutes=minutes))
+        call_command("pgqueue", "prune", verbosity=0)
+        assert (forms.count(), forms.exclude(note="").count()) == (2, notes)
+    assert Event.objects.filter(note="kept").exists()
+    (message,) = get_messages(superuser_client.post(ENQUEUE, data, follow=True))
+    assert "did not act again" in message and Job.objects.count() == 1
 
 
 @pytest.mark.django_db(transaction=True)
