@@ -93,7 +93,7 @@ def test_status_report_fits_terminal_width(
     assert get_cells(text, "INACTIVE", "QUEUES") == ["default"]
     if columns == 200:
         assert get_cells(text, "reports")[:8] == ["unserved", "3", "0", "0", "0", "0", "0", "41"]
-        receipts = "idle 0 0 0 0 0 1 6.0 70% 30 ms (~38 ms, ~49 ms) 40 ms (~38 ms, ~49 ms) alive-1"
+        receipts = "idle 0 0 0 0 0 1 30.0 70% 30 ms (~38 ms, ~49 ms) 40 ms (~38 ms, ~49 ms) alive-1"
         assert get_cells(text, "receipts") == receipts.split()
         assert get_cells(text, "news")[:5] == ["idle", "0", "0", "0", "1"]
 
@@ -124,7 +124,7 @@ def test_json_describes_problems_and_queues(incident: None) -> None:
     assert 41 * 60 <= queues["reports"]["oldest_due_age"] < 42 * 60
     assert queues["receipts"]["failure_rate"] == 0.7
     assert queues["letters"]["is_paused"] is True
-    assert queues["receipts"]["done_per_minute"] == 6
+    assert queues["receipts"]["done_per_minute"] == 30
     assert data["problems"][0]["severity"] == "critical"
 
 
@@ -136,7 +136,7 @@ def test_numbers_are_not_localized(incident: None) -> None:
     )
     with translation.override("de"):
         text = run_status()
-    assert "~1.8 s, ~2.4 s" in text and " 6.0 " in text  # German would use decimal commas.
+    assert "~1.8 s, ~2.4 s" in text and " 30.0 " in text  # German would use decimal commas.
 
 
 @override_settings(USE_TZ=False)

@@ -113,6 +113,15 @@ def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     assert all(problem.hint and problem.subject for problem in found.problems)
 
 
+@pytest.mark.parametrize(("ages", "expected"), [([0], 60), ([0, 2], 60), ([0, 20], 12), ([0, 600], 60)])
+def test_throughput_counts_only_the_time_since_the_start(ages: list[int], expected: int) -> None:
+    for ago in ages:
+        JobStats.objects.create(
+            minute=Now() - ago * MINUTE, queue="q", task="t", done=60, wait_histogram=[], run_histogram=[]
+        )
+    assert get_queue_overview("q").five_minutes.per_minute == pytest.approx(expected, rel=0.2)
+
+
 def test_throughput_is_reported_for_last_hour_and_last_five_minutes() -> None:
     waits = [0] * BUCKET_COUNT
     waits[get_histogram_bucket_index(2.0)] = 60
