@@ -57,6 +57,15 @@ def test_scrolled_tables_keep_their_names_on_a_phone(
         assert set(checker.page.locator(".pgqueue-scroll").evaluate_all(SCROLL_TO_END_JS)) == {True}, url
 
 
+def test_a_line_separates_a_queues_figures(sample_incident: Incident, checker: PageChecker) -> None:
+    checker.page.set_viewport_size({"width": 1280, "height": 800})
+    checker.open(BASE)
+    cells = checker.page.locator("[data-key=queues] td + td")
+    assert set(cells.evaluate_all("all => all.map(each => getComputedStyle(each).borderLeftWidth)")) == {
+        "1px"
+    }
+
+
 def test_phone_shows_the_notes_of_the_cards(sample_incident: Incident, checker: PageChecker) -> None:
     checker.page.set_viewport_size({"width": 390, "height": 800})
     checker.open(BASE)
