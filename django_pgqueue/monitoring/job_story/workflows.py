@@ -60,13 +60,18 @@ class CompensationState(TextChoices):
 
 
 class Compensation(NamedTuple):
-    """A workflow's `on_failure` step. Without a job, it has a `CompensationState` and the settling job's ID."""
+    """A workflow's `on_failure` step, whose state includes the steps that it has returned.
+
+    Without a job, it has a `CompensationState` and the settling job's ID.
+    """
 
     job_id: int
     state: str
     task: str
 
 
+# A compensation has the first of these states that any of its jobs has.
+_STATE_PRECEDENCE = ("failed", "running", "ready", "scheduled", "blocked", "cancelled", "done")
 # The task of a settling job's step. The argument is JSON text, which may not be valid as jsonb.
 _STEP_TASK = RawSQL("""substring(payload -> 'args' ->> 0, '^."task": "([^"]+)"')""", [], TextField())
 
@@ -81,8 +86,13 @@ def find_compensations(condition: Q, using: str) -> dict[int, Compensation]:
     if parents := [match_indexed_header(PARENT_JOB_HEADER, pk) for _, pk, *_, refusal in rows if refusal]:
         children = jobs.filter(Q(*parents, _connector=Q.OR))
         # The oldest child is the step, because the step can pass its headers on to other jobs.
-        columns = children.values_list("pk", "state", "task", f"headers__{PARENT_JOB_HEADER}")
-        steps = {parent: Compensation(*step) for *step, parent in sorted(columns, reverse=True)}
+        columns = children.values_list("pk", "task", f"headers__{PARENT_JOB_HEADER}")
+        oldest = {pk: (task, parent) for pk, task, parent in sorted(columns, reverse=True)}
+        counts = fetch_all(SUMMARIZE_WORKFLOWS, {"ids": list(oldest), "most": None}, using)
+        found = {(pk, state) for pk, state, _count, _job_id in counts}
+        for pk, (task, parent) in oldest.items():
+            if state := next((each for each in _STATE_PRECEDENCE if (pk, each) in found), None):
+                steps[parent] = Compensation(pk, state, task)
     result = {}
     for workflow_id, pk, state, task, refusal in rows:
         if state == State.DONE:
@@ -117,12 +127,17 @@ _REMOVES_STEPS = ngettext_lazy(
     "This removes the on_failure steps of %(count)s workflows, so their work will not be undone.",
     "number",
 )
+_STOPS_STEPS = ngettext_lazy(
+    "This stops the on_failure step of %(count)s workflow, so its work will not be fully undone.",
+    "This stops the on_failure steps of %(count)s workflows, so their work will not be fully undone.",
+    "number",
+)
 
 
 def describe_compensation_changes(ids: Iterable[int], *, delete: bool = False, using: str) -> list[str]:
-    """Return warnings about the `on_failure` steps that cancelling or deleting these jobs would start or remove."""
+    """Return warnings about the `on_failure` steps that cancelling or deleting these jobs starts, stops or removes."""
     jobs = Job.objects.using(using).annotate(undone_id=_UNDONE_WORKFLOW)
-    involved = jobs.filter(Q(has_dependents=True) | Q(task=SETTLE_TASK) | Q(undone_id__isnull=False))
+    involved = jobs.filter(Q(has_dependents=True) | Q(workflow_id__isnull=False) | Q(undone_id__isnull=False))
     ended = involved.exclude(state__in=(State.RUNNING, State.DONE) if delete else FINISHED_STATES)
     failing, removed = set(), set()
     for page in map(list, batched(ids, 10_000, strict=False)):
@@ -136,7 +151,10 @@ def describe_compensation_changes(ids: Iterable[int], *, delete: bool = False, u
             elif delete:
                 removed.add(undone_id or workflow_id)
     pending = jobs.unfinished().filter(task=SETTLE_TASK, workflow_id__in=select_ids(failing - removed))
-    counts = [(_STARTS_STEPS, pending.count() if failing else 0), (_REMOVES_STEPS, len(removed))]
+    # The steps that an on_failure step returns form a workflow, of which that step is the first job.
+    stopped = jobs.filter(pk__in=select_ids(failing), undone_id__isnull=False)
+    counts = [(_STARTS_STEPS, pending.count()), (_STOPS_STEPS, stopped.count())] if failing else []
+    counts.append((_REMOVES_STEPS, len(removed)))
     return [text % {"number": n, "count": format_number(n)} for text, n in counts if n]
 
 
@@ -151,9 +169,15 @@ NEWEST_WORKFLOWS = """
 # The jobs of the workflow `w`, except its first. With `=`, the planner would expect a workflow of average size, and
 # might scan the table.
 _LATER_JOBS = "FROM django_pgqueue_job WHERE workflow_id BETWEEN w.id AND w.id ORDER BY workflow_id"
-# The newest workflows among the candidates, which include the IDs of lone jobs.
+# The newest workflows among the candidates, which include the IDs of lone jobs. The first job of a candidate's own
+# workflow, found by primary key, may be the on_failure step of another.
 NEWEST_WORKFLOWS_AMONG = f"""
-    SELECT id FROM (SELECT DISTINCT id FROM ({{candidates}}) AS c (id) WHERE id < %s ORDER BY id DESC OFFSET 0) AS w
+    WITH c (id, own_id) AS MATERIALIZED (SELECT DISTINCT * FROM ({{candidates}}) AS jobs)
+    SELECT id FROM (
+        SELECT id FROM (
+            SELECT id FROM c UNION
+            SELECT (SELECT {_UNDONE_ID} FROM django_pgqueue_job WHERE id = c.own_id) FROM c WHERE own_id IS NOT NULL
+        ) AS ids WHERE id < %s ORDER BY id DESC OFFSET 0) AS w
     WHERE (SELECT true {_LATER_JOBS} LIMIT 1) ORDER BY id DESC LIMIT %s
 """
 
@@ -161,12 +185,14 @@ NEWEST_WORKFLOWS_AMONG = f"""
 def find_workflow_ids(states: Collection[str], *, before: int, limit: int, using: str) -> list[int]:
     """Return the IDs of the newest workflows below `before`.
 
-    With `states`, a workflow must have a job or an `on_failure` step in one of them. Only MAX_COUNT jobs of each
-    state's index are read.
+    With `states`, a workflow must have a job, or a job of its compensation, in one of them. Only MAX_COUNT jobs of
+    each state's index are read.
     """
     if not states:
         return [pk for (pk,) in fetch_all(NEWEST_WORKFLOWS, [before, limit], using)]
-    jobs = Job.objects.using(using).values_list(RawSQL(f"COALESCE(workflow_id, {_UNDONE_ID}, id)", []))
+    jobs = Job.objects.using(using).values_list(
+        RawSQL(f"COALESCE(workflow_id, {_UNDONE_ID}, id)", []), "workflow_id"
+    )
     first, *others = (
         jobs.filter(condition).order_by(*order).reverse()[:MAX_COUNT]
         for state, condition, order in STATE_INDEXES
