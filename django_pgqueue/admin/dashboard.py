@@ -79,30 +79,32 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         return {}
     period = CHART_PERIODS.get(request.GET.get("period", ""), CHART_PERIODS["hour"])
     using = get_queue_database(select_page_database(request))
-    toolbar = {"can_view": can_view, "period": period, "periods": CHART_PERIODS}
+    can_list = {model: display.can_view_all(model) for model in DISPLAYED_MODELS}
+    toolbar = {"can_view": can_view, "can_list": can_list, "period": period, "periods": CHART_PERIODS}
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
         with atomic_with_statement_timeout(using, STATEMENT_TIMEOUT):
             data = overview(using=using)
             points = fetch_job_stats_time_series(period.length, step=period.step, using=using)
             # Comparing two days would read the whole statistics table at every refresh.
-            tasks = summarize_tasks(HOUR, using=using) if can_view["job"] else []
+            tasks = summarize_tasks(HOUR, using=using) if can_list["job"] else []
     except DatabaseError as error:
         return {**toolbar, "error": first_line_of_error(error)}
     return {
         **toolbar,
         "overview": data,
-        "can_view_all": all(can_view.values()),
+        "can_view_all": all(can_list.values()),
         "runworker_command": format_command("runworker", using),
         "figures": [
             *(_build_job_summary_cards(data) if can_view["job"] else ()),
+            *([_build_longest_wait_card(data)] if can_list["job"] else ()),
             *([_build_rejected_completions_card(data)] if can_view["rejection"] else ()),
             *([_build_worker_count_card(data)] if can_view["worker"] else ()),
         ],
         "problems": [
             alert
             for alert in _build_alerts(data, using)
-            if can_view[MODEL_BY_PROBLEM_KIND.get(alert.problem.kind, "job")]
+            if can_list[MODEL_BY_PROBLEM_KIND.get(alert.problem.kind, "job")]
         ],
         "charts": build_charts(points, period, until=data.at),
         "queues": [
@@ -158,7 +160,6 @@ def _build_job_summary_cards(data: Overview) -> Iterator[SummaryCard]:
         url=admin_url("job_changelist", state="failed"),
         severity="warning" if any(queue.status.failed and queue.hour.failed for queue in data.queues) else "",
     )
-    yield _build_longest_wait_card(data)
 
 
 def _build_longest_wait_card(data: Overview) -> SummaryCard:
@@ -256,14 +257,14 @@ def _get_health_problem_link(problem: Problem, data: Overview) -> tuple[str, str
             return admin_url("job_changelist", state="blocked"), _("View jobs")
         case health.PAUSED_LIMIT:
             return admin_url("limitstate_change", problem.subject), _("View limit")
-        case health.NO_WORKER:
+        case health.DEAD_WORKER if sum(each.health == WorkerHealth.DEAD for each in data.workers) == 1:
+            return admin_url("worker_change", problem.subject), _("View worker")
+        case health.NO_WORKER | health.DEAD_WORKER:
             return admin_url("worker_changelist"), _("View workers")
         case health.TOO_MANY_QUEUES | QueueHealth.PAUSED:
             return admin_url("queue_changelist"), _("View queues")
         case health.REJECTIONS:
             return admin_url("rejection_changelist", over="1h", queue=problem.subject), _("View rejections")
-        case health.DEAD_WORKER:
-            return admin_url("worker_change", problem.subject), _("View worker")
         case health.SCHEDULE_ERROR | health.SCHEDULE_FAILED:
             return admin_url("schedule_changelist", q=problem.subject), _("View schedule")
         case health.SCHEDULE_OVERDUE:

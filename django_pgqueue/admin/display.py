@@ -14,10 +14,12 @@ from datetime import datetime, timedelta
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.contrib import admin
+from django.contrib.admin.sites import all_sites
 from django.contrib.admin.utils import quote, unquote
 from django.core.signals import request_finished
-from django.db.models import DateTimeField, Model, TextChoices
+from django.db.models import DateTimeField, Model, Q, TextChoices
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
@@ -28,9 +30,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import SHOWN_AS_RETRIED, State
+from ..db.routing import iter_queue_databases, use_database
 from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
 from ..models import Failure, Job, Rejection, Schedule
 from .databases import DATABASE_PARAM, get_page_database
+from .page_state import get_page_state
 lazy from ..jobs.progress import get_job_progress
 lazy from ..monitoring.job_story import history
 lazy from ..monitoring.job_story.history import (
@@ -318,6 +322,34 @@ def has_view_permission(request: HttpRequest, model: str) -> bool:
     """Return whether the request's user has the view or change permission for a model, such as "job"."""
     model = "job" if model == "taskstats" else model  # The Tasks page has no permissions of its own.
     return any(request.user.has_perm(f"django_pgqueue.{action}_{model}") for action in ("view", "change"))
+
+
+def match_visible(model: str, request: HttpRequest | None = None) -> Q:
+    """Return the condition for the rows of the named model that its admin shows. It is empty if that is every row.
+
+    A page must apply this condition to any rows that it reads or changes without their admin. A section that cannot,
+    such as a summary in raw SQL, requires `can_view_all()`. Counts without any text of a row need neither.
+    """
+    if (request := request or _request.get()) is None:
+        return Q()
+    alias = get_page_database(request) or next(iter(iter_queue_databases()), "default")
+    cache = get_page_state(request).visible_rows
+    if (model, alias) not in cache:
+        rows = apps.get_model("django_pgqueue", model)
+        names = request.resolver_match.namespaces if request.resolver_match else ()
+        admins = [s.get_model_admin(rows) for s in all_sites if s.name in names and s.is_registered(rows)]
+        answers = [each.has_view_or_change_permission(request) for each in admins]
+        if not all(answers or [has_view_permission(request, model)]):
+            return cache.setdefault((model, alias), Q(pk__in=()))
+        with use_database(alias):  # The menu and the dashboard have not selected one.
+            shown = [each.get_queryset(request) for each in admins]
+        cache[model, alias] = Q(*(("pk__in", each.values("pk")) for each in shown if each.query.where))
+    return cache[model, alias]
+
+
+def can_view_all(model: str, request: HttpRequest | None = None) -> bool:
+    """Return whether the user may view the named model, and its admin hides none of the rows."""
+    return not match_visible(model, request)
 
 
 def is_model_registered(model: str) -> bool:

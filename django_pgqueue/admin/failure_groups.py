@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
 from django.contrib.admin.views.main import PAGE_VAR
 from django.core.exceptions import BadRequest, PermissionDenied
+from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.text import capfirst
@@ -18,8 +20,9 @@ from django.utils.translation import gettext, ngettext
 
 from ..constants import MAX_ID, parse_row_id
 from ..db.routing import get_queue_database
+from ..db.sql import select_ids
 from ..formatting import format_number
-from ..models import Failure
+from ..models import Failure, Job
 from ..monitoring.failures import (
     MAX_GROUPED_FAILURES,
     FailureFilters,
@@ -29,6 +32,7 @@ from ..monitoring.failures import (
     find_failure_scan_limit,
     format_failure_cause,
 )
+from ..operations.selection import read_queryset
 from . import confirmation, display
 from .databases import PRESERVED_FILTERS_PARAM
 from .filters import (
@@ -39,21 +43,24 @@ from .filters import (
     PERIODS,
 )
 from .jobs import actions
+from .jobs.model_admin import JobAdmin
 
 if TYPE_CHECKING:
     from .failures import FailureAdmin
 
-MAX_GROUPS = 100
+MAX_GROUPS, MAX_REFUSALS = 100, 3
 GROUP_FIELDS = ("task", "exception_class", "kind")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureGroupRow:
-    """A table row on the failure groups page. `failed` is the number of jobs that can be retried."""
+    """A table row on the failure groups page. `refusals` counts the `failed` jobs that cannot be retried, by reason."""
 
     group: FailureGroup
     last_seen: str
     failed: int
+    retryable: int
+    refusals: list[tuple[str, int]]
     url: str
     retry_url: str
 
@@ -117,7 +124,7 @@ def build_failure_group_filters(group: FailureGroup) -> dict[str, str]:
 
 def failure_groups_view(failure_admin: FailureAdmin, request: HttpRequest) -> HttpResponse:
     """Show failures grouped by task and cause, most frequent first, with a retry button per group."""
-    if not failure_admin.has_view_permission(request):
+    if not display.can_view_all("failure"):
         raise PermissionDenied
     selection = FailureGroupsSelection.from_query(request.GET)
     query_kwargs, older_id = selection.find_scan()
@@ -131,17 +138,29 @@ def failure_groups_view(failure_admin: FailureAdmin, request: HttpRequest) -> Ht
     if offset and not groups:  # Failures have left the period since the link was made.
         return HttpResponseRedirect(build_page_url())
     failed = fetch_failed_job_ids(selection.duration, **query_kwargs) if groups else {}
+    reasons = _predict_retries(failed) if _can_retry_jobs(failure_admin, request) else {}
     clock = Failure.objects.using(get_queue_database()).order_by("-pk").values_list(Now(), flat=True).first()
-    rows = [
-        _build_failure_group_row(
-            request,
-            selection,
-            replace(group, is_partial=older_id is not None),
-            len(failed.get((group.task, group.exception_class, group.kind), ())),
-            clock or group.at,  # The failures may have just been deleted.
+    rows = []
+    for group in groups[:MAX_GROUPS]:
+        cause = {name: getattr(group, name) for name in GROUP_FIELDS}
+        ids = failed.get((group.task, group.exception_class, group.kind), [])
+        counts = Counter(reasons[pk] for pk in ids if pk in reasons)
+        list_params = selection.list_params | build_failure_group_filters(group)
+        rows.append(
+            FailureGroupRow(
+                group=replace(group, is_partial=older_id is not None),
+                # There is no clock if the failures have just been deleted.
+                last_seen=display.render_time_ago(group.at, (clock or group.at) - group.at),
+                failed=len(ids),
+                retryable=counts.pop("", 0),
+                refusals=counts.most_common(MAX_REFUSALS),
+                url=display.admin_url("failure_changelist", **list_params),
+                # The page's query string tells the retry which failures the button has counted.
+                retry_url=display.admin_url(
+                    "failure_retry", **cause, **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()}
+                ),
+            )
         )
-        for group in groups[:MAX_GROUPS]
-    ]
     context = {
         "title": gettext("Failures by cause"),
         "rows": rows,
@@ -160,14 +179,13 @@ def failure_groups_view(failure_admin: FailureAdmin, request: HttpRequest) -> Ht
         "next_url": build_page_url(**{PAGE_VAR: page + 1}) if len(groups) > MAX_GROUPS else "",
         "older_url": _build_failure_groups_url(request, before=older_id) if older_id else "",
         "max_failures": query_kwargs["max_failures"],
-        "can_retry": user_can_retry_jobs(request),
     }
     return failure_admin.render_page(request, "failure/groups.html", context)
 
 
 def retry_failure_group_view(failure_admin: FailureAdmin, request: HttpRequest) -> HttpResponse:
     """Ask for confirmation, then retry a task's failed jobs whose last failure has the given cause."""
-    if not (failure_admin.has_view_permission(request) and user_can_retry_jobs(request)):
+    if not (display.can_view_all("failure") and _can_retry_jobs(failure_admin, request)):
         raise PermissionDenied
     page_query = QueryDict(request.GET.get(PRESERVED_FILTERS_PARAM, ""))
     back_url = display.admin_url("failure_groups")
@@ -180,6 +198,7 @@ def retry_failure_group_view(failure_admin: FailureAdmin, request: HttpRequest) 
     query_kwargs, older_id = selection.find_scan()
     task, exception_class, kind = (request.GET.get(name, "") for name in GROUP_FIELDS)
     ids = fetch_failed_job_ids(selection.duration, **query_kwargs).get((task, exception_class, kind), [])
+    ids = sorted(_select_visible_jobs(ids).values_list("pk", flat=True))
     if confirmed := confirmation.get_confirmed_job_ids(request):
         ids = [job_id for job_id in ids if job_id in confirmed]
     if not ids:
@@ -225,28 +244,29 @@ def _describe_failure_group(
     return lines
 
 
-def user_can_retry_jobs(request: HttpRequest) -> bool:
-    """Return whether the user has permission to both view and retry jobs."""
-    return display.current_user_can_view("job") and actions.has_action_permission(request, actions.RETRY)
+def _can_retry_jobs(failure_admin: FailureAdmin, request: HttpRequest) -> bool:
+    site = failure_admin.admin_site
+    job_admin: Any = site.get_model_admin(Job) if site.is_registered(Job) else None
+    is_viewer = isinstance(job_admin, JobAdmin) and job_admin.has_view_permission(request)
+    return is_viewer and job_admin.allows_action(request, actions.RETRY)
 
 
-def _build_failure_group_row(
-    request: HttpRequest, selection: FailureGroupsSelection, group: FailureGroup, failed: int, clock: datetime
-) -> FailureGroupRow:
-    return FailureGroupRow(
-        group=group,
-        last_seen=display.render_time_ago(group.at, clock - group.at),
-        failed=failed,
-        url=display.admin_url(
-            "failure_changelist", **selection.list_params | build_failure_group_filters(group)
-        ),
-        # The page's query string tells the retry which failures the button has counted.
-        retry_url=display.admin_url(
-            "failure_retry",
-            **{name: getattr(group, name) for name in GROUP_FIELDS},
-            **{PRESERVED_FILTERS_PARAM: request.GET.urlencode()},
-        ),
+def _select_visible_jobs(ids: Iterable[int]) -> QuerySet[Job]:
+    return Job.objects.using(get_queue_database()).filter(
+        display.match_visible("job"), pk__in=select_ids(ids)
     )
+
+
+def _predict_retries(failed: Mapping[Any, list[int]]) -> dict[int, str]:
+    """Return the reason against retrying each visible job together with its group, or "" if there is none."""
+    using, keys = get_queue_database(), {pk: key for key, ids in failed.items() for pk in ids}
+    jobs = read_queryset(_select_visible_jobs(keys), using)
+    reasons = {job.id: "" for job in jobs}
+    for pk, result in actions.RETRY.operation.predict_unchanged_jobs(jobs, using).items():
+        # A job of another group would take the unique key only if that group were retried too.
+        if result.holder not in keys or keys[result.holder] == keys[pk]:
+            reasons[pk] = gettext(result.message)
+    return reasons
 
 
 def _build_failure_groups_url(request: HttpRequest, **changes: Any) -> str:

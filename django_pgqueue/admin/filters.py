@@ -21,6 +21,7 @@ from ..db.sql import fetch_all
 from ..models import Failure, Worker
 from ..models.failure import match_last_failure
 from ..models.querysets import IS_ABANDONED, match_indexed_header, match_path_or_name, match_workflow
+from .display import can_view_all, match_visible
 from .page_state import get_page_state
 lazy from ..jobs.claim import READY_QUEUES
 lazy from ..monitoring.counts import IS_BLOCKED_BY_LIMIT, IS_BLOCKED_BY_PREREQUISITES
@@ -136,7 +137,9 @@ class LastExceptionFilter(ChoiceFilter):
         cache = get_page_state(request).filter_values
         is_shown = request.method == "GET" and request.GET.get("state") == State.FAILED
         if is_shown and self.parameter_name not in cache:
-            newest = Failure.objects.using(get_queue_database()).order_by("-pk")
+            newest = (
+                Failure.objects.using(get_queue_database()).filter(match_visible("failure")).order_by("-pk")
+            )
             names = set(newest.values_list("exception_class", flat=True)[:SAMPLED_ROWS])
             cache[self.parameter_name] = sorted(names)[:MAX_CHOICES]
         values = filter(None, {*cache.get(self.parameter_name, ()), self.value()})
@@ -144,8 +147,8 @@ class LastExceptionFilter(ChoiceFilter):
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the jobs whose latest failure has the selected exception class."""
-        value = self.value()
-        return queryset.filter(match_last_failure(Q(exception_class=value))) if value else queryset
+        condition = match_visible("failure") & Q(exception_class=self.value())
+        return queryset.filter(match_last_failure(condition)) if self.value() else queryset
 
 
 class CreationTimeFilter(ChoiceFilter):
@@ -271,15 +274,11 @@ class QueueFilter(RecentValuesFilter):
 
     def values(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> set[str]:
         """Return the queue names that appear in the `TASKS` setting, in recent jobs or in ready jobs."""
-        return (
-            super().values(request, model_admin)
-            | get_configured_queue_names()
-            | self._get_ready_queue_names()
-        )
-
-    def _get_ready_queue_names(self) -> set[str]:
+        names = super().values(request, model_admin) | get_configured_queue_names()
+        if not can_view_all("job"):
+            return names
         rows = fetch_all(f"{READY_QUEUES} LIMIT %s", [MAX_CHOICES], get_queue_database())
-        return {name for (name,) in rows}
+        return names | {name for (name,) in rows}
 
 
 class LimitKeyFilter(ChoiceFilter):
@@ -333,8 +332,8 @@ class LastWorkerFilter(WorkerFilter):
 
     def values(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> set[str]:
         """Add the registered workers, because the newest jobs of a backlog have not been claimed yet."""
-        workers = Worker.objects.using(get_queue_database()).values_list("pk", flat=True)
-        return super().values(request, model_admin) | set(workers)
+        workers = Worker.objects.using(get_queue_database()).filter(match_visible("worker"))
+        return super().values(request, model_admin) | set(workers.values_list("pk", flat=True))
 
 
 class JobAgeFilter(ChoiceFilter):

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from django.db.models import Q
 from django.http import HttpRequest
 
 
@@ -14,11 +15,13 @@ class PageState:
         database: The alias of the database that the page shows, or None if the queue has only one.
         job_list: The `JobChangeList`, once it is loaded. Django does not pass the change list to actions.
         filter_values: The choices of each `RecentValuesFilter`, by parameter name.
+        visible_rows: The results of `display.match_visible()`, by model name and database.
     """
 
     database: str | None = None
     job_list: Any = None
     filter_values: dict[str | None, list[str]] = field(default_factory=dict)
+    visible_rows: dict[tuple[str, str], Q] = field(default_factory=dict)
 
 
 def get_page_state(request: HttpRequest) -> PageState:

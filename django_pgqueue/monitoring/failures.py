@@ -72,6 +72,11 @@ class FailureGroup:
         return str(CappedCount(self.count, self.is_partial))
 
     @property
+    def is_cancellation(self) -> bool:
+        """Whether the attempts or jobs were cancelled, which the overview does not count as failing."""
+        return self.kind in CANCELLATION_KINDS
+
+    @property
     def first_line(self) -> str:
         """The first line of `message`."""
         return get_first_line(self.message)
@@ -140,8 +145,8 @@ def find_failure_scan_limit(
 # Group recent failures by task, exception and kind. Reads up to %(most)s rows, scanning the primary key
 # backwards from %(before)s. Only a few jobs per group are looked up, to check whether any is not done. If a job
 # was retried as a new job, its later attempts are found through pgqueue_job_external_id. They are aggregated, because
-# EXISTS would let the planner scan the table in the hope of an early match. Cancellations are sorted last instead of
-# being filtered out, so that all_rows is returned even if there is no other group. Each group reads at most an hour of
+# EXISTS would let the planner scan the table in the hope of an early match. Cancellations are sorted last, so that
+# the limit leaves them out first. Each group reads at most an hour of
 # statistics, by their primary key.
 FAILURE_GROUPS = f"""
     SELECT recent.task, recent.exception_class, recent.kind, recent.count, recent.jobs, f.created_at AS at, f.job_id,
@@ -170,7 +175,7 @@ FAILURE_GROUPS = f"""
         FROM django_pgqueue_jobstats WHERE task = recent.task
           AND minute >= date_trunc('minute', GREATEST(recent.since, statement_timestamp() - interval '1 hour'))
     ) AS rate (is_frequent)
-    ORDER BY recent.count DESC, recent.newest DESC
+    ORDER BY recent.kind = ANY (%(cancellations)s), recent.count DESC, recent.newest DESC
 """
 
 
@@ -184,9 +189,9 @@ def fetch_failure_groups(
     filters: FailureFilters = NO_FILTERS,
     offset: int = 0,
 ) -> tuple[list[FailureGroup], int]:
-    """Group the failures of the last `period` by task and cause, leaving out cancellations.
+    """Group the failures of the last `period` by task and cause.
 
-    Return the groups, largest first, and the number of rows, including cancellations. To keep the query fast, only
+    Return the groups, largest first but cancellations last, and the number of rows. To keep the query fast, only
     the newest `max_failures` failures with an ID below `before` are read. The `offset` largest groups are skipped.
     """
     params: dict[str, Any] = {"over": period, "most": max_failures, "groups": max_groups, "before": before}
@@ -194,7 +199,7 @@ def fetch_failure_groups(
     with atomic_without_jit(using):
         rows = fetch_dicts(FAILURE_GROUPS, {**params, "cancellations": list(CANCELLATION_KINDS)}, using)
     total = max((int(row.pop("all_rows")) for row in rows), default=0)
-    return [FailureGroup(**row) for row in rows if row["kind"] not in CANCELLATION_KINDS], total
+    return [FailureGroup(**row) for row in rows], total
 
 
 # Select the IDs of failed jobs, grouped by their last failure, from the same rows as FAILURE_GROUPS. With the stale

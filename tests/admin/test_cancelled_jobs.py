@@ -44,9 +44,22 @@ def test_cancellations_are_in_no_summary_of_failures(
     for number in range(MAX_FAILURE_GROUPS):
         create_failure(make_job("cancelled"), f"Stopped{number}", kind=kind)
     call_command("pgqueue", "status")
-    pages = [get_page_text(superuser_client.get(url)) for url in (DASHBOARD, GROUPS)]
-    for text in (capsys.readouterr().out, *pages):
+    for text in (capsys.readouterr().out, get_page_text(superuser_client.get(DASHBOARD))):
         assert "RealError" in text and "Stopped" not in text
+
+
+@pytest.mark.parametrize("kind", ["cancelled", "prerequisite"])
+def test_groups_add_up_to_their_list_and_end_with_the_cancellations(
+    superuser_client: Client, make_job: Callable[..., Job], kind: str
+) -> None:
+    create_failure(make_job("failed"), "RealError")
+    for _ in range(2):
+        create_failure(make_job("cancelled"), "Stopped", kind=kind)
+    page = superuser_client.get(GROUPS)
+    rows = [(row.group.cause, row.group.count, row.retryable) for row in page.context["rows"]]
+    assert rows == [("RealError", 1, 1), ("Stopped", 2, 0)]
+    assert "Stopped cancelled" in get_page_text(page)
+    assert superuser_client.get(page.context["list_url"]).context["cl"].result_count == 3
 
 
 def test_cancellations_count_towards_the_limit_of_the_scan(
@@ -57,7 +70,7 @@ def test_cancellations_count_towards_the_limit_of_the_scan(
     for _ in range(2):
         create_failure(make_job("cancelled"), kind="cancelled")
     page = superuser_client.get(GROUPS)
-    assert page.context["rows"] == []
+    assert [row.group.kind for row in page.context["rows"]] == ["cancelled"]
     assert "No failures in this period" not in get_page_text(page)
     assert "RealError" in get_page_text(superuser_client.get(page.context["older_url"]))
 

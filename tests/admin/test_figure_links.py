@@ -72,6 +72,14 @@ def test_rejection_alert_counts_the_rows_that_it_leads_to(
         Job.objects.filter(pk=job.pk).delete()
 
 
+def test_alert_leads_to_all_the_stopped_workers(superuser_client: Client) -> None:
+    seen_at = timezone.now() - timedelta(minutes=8)
+    for name, url in (("a", f"{APP}worker/a/change/"), ("b", f"{APP}worker/")):
+        Worker.objects.create(id=name, host="h", pid=1, concurrency=1, seen_at=seen_at)
+        (alert,) = superuser_client.get(APP).context["dashboard"]["problems"]
+        assert alert.url == url
+
+
 def test_history_lists_find_a_job_id_with_a_hash(superuser_client: Client, make_job: MakeJob) -> None:
     job, other = make_job("failed"), make_job("failed")
     reject(other.pk)
@@ -152,11 +160,12 @@ def test_group_by_cause_keeps_the_lists_filters_or_is_not_offered(
         "": {"Old", "Slow", "Other"},
         "over=24h": {"Slow", "Other"},
         "kind=timeout": {"Slow"},
+        "kind=cancelled": set(),
         "queue=mail&kind=error": {"Old"},
     }.items():
         url = superuser_client.get(f"{FAILURES}?{query}").context["groups_url"]
         assert {row.group.cause for row in get_rows(superuser_client, url)} == causes, query
-    for query in ("q=Old", f"job={job.pk}", "worker=w", "kind=cancelled"):
+    for query in ("q=Old", f"job={job.pk}", "worker=w"):
         assert "Group by cause" not in superuser_client.get(f"{FAILURES}?{query}").text
 
 

@@ -35,8 +35,10 @@ def test_retry_conflict_links_to_job_holding_unique_key(superuser_client: Client
     old, holder = make_job("failed", unique_key="k"), make_job("ready", unique_key="k")
     page = superuser_client.post(f"{JOBS}{old.pk}/retry/", follow=True).content.decode()
     assert "another unfinished job has the same unique key" in page
-    assert f'currently held by job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a>' in page
-    assert "currently held by" not in get_detail_html(superuser_client, holder.pk)
+    assert f'Retry is not available while job <a href="{JOBS}{holder.pk}/change/">{holder.pk}</a>' in page
+    assert "Retry is not available" not in get_detail_html(superuser_client, holder.pk)
+    Job.objects.filter(pk=old.pk).update(unique_until_start=True, started_at=old.finished_at)
+    assert "/retry/" in get_detail_html(superuser_client, old.pk)
 
 
 def test_search_finds_jobs_by_their_unique_key(superuser_client: Client, make_job: MakeJob) -> None:

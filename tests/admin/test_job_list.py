@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 from django.db import connection
-from django.db.models import BooleanField
+from django.db.models import BooleanField, Q
 from django.db.models.expressions import RawSQL
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -167,7 +167,7 @@ def test_timed_out_search_offers_a_link_to_continue(
 def test_statement_timeout_ends_search_without_breaking_transaction(make_job: MakeJob) -> None:
     make_job()
     slow_jobs = Job.objects.filter(RawSQL("pg_sleep(30) IS NULL", [], output_field=BooleanField()))
-    job_search = search.JobSearch(slow_jobs, "ada", redact=redact_secrets, include_errors=True)
+    job_search = search.JobSearch(slow_jobs, "ada", redact=redact_secrets, visible_failures=Q())
     assert not job_search.run(
         before_id=None, time_limit=timedelta(milliseconds=20), max_matches=1
     ).is_complete

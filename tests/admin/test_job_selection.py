@@ -18,7 +18,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import task
 from django_pgqueue.admin import JobAdmin, failure_groups
 from django_pgqueue.admin.jobs import job_list
-from django_pgqueue.models import Failure, Job, Schedule
+from django_pgqueue.models import Answer, Failure, Job, Schedule
 from django_pgqueue.redaction import REDACTED
 from tests.admin.factories import build_payload
 from tests.admin.helpers import get_data_queries, get_form_data, get_page_text
@@ -101,10 +101,26 @@ def test_filter_matches_only_an_argument_or_header_of_that_name(
     failed = make_job("failed", unique_key="customer_id=4")
     Failure.objects.create(job=failed, generation=1, kind="error", message="No customer_id=4")
     assert search_jobs(superuser_client, '"customer_id=4"') == [failed.pk, keyword.pk]
-    make_job(headers={"external_id": "customer_id=4"})
+    Job.objects.filter(pk=failed.pk).update(unique_key="customer_id=42")
+    make_job(headers={"external_id": "customer_id=42"})
     assert find_in_both(superuser_client, "customer_id=4") == [header.pk, keyword.pk]
     assert find_in_both(superuser_client, "customer_id=4", "note=x") == [keyword.pk]
     assert find_in_both(superuser_client, "Customer_ID=4") == []
+
+
+def test_key_in_the_form_of_a_filter_is_found_beside_the_arguments(
+    superuser_client: Client, make_job: MakeJob
+) -> None:
+    jobs = [make_job(payload=build_payload(order=12))]
+    note = "Or the job has the key or external ID “order=12”"
+    assert note not in superuser_client.get(JOBS, {"q": "order=12"}).context["cl"].describe_filters()
+    jobs += [make_job(state, unique_key="order=12") for state in ("done", "ready")]
+    jobs += [make_job(headers={"external_id": "order=12"}), waiting := make_job("scheduled")]
+    Answer.objects.create(key="order=12", job=waiting)
+    make_job(unique_key="order=123")
+    assert search_jobs(superuser_client, "order=12") == [job.pk for job in reversed(jobs)]
+    assert note in superuser_client.get(JOBS, {"q": "order=12"}).context["cl"].describe_filters()
+    assert search_jobs(superuser_client, "order=12 other=1") == []
 
 
 def test_positional_secret_is_redacted_everywhere(superuser_client: Client, make_job: MakeJob) -> None:
@@ -213,7 +229,7 @@ def test_confirmation_shows_filter_counts_and_samples(
     assert f"The argument or header customer_id is exactly 4 State: {state}" in text
     assert f"{export.module_path} 6 shop.tasks.send_receipt 1" in text
     assert text.count("customer_id=4") == 5
-    assert len(get_data_queries(queries)) <= 21
+    assert len(get_data_queries(queries)) <= 25
 
 
 def test_failure_group_confirmation_says_if_it_covers_part_of_the_period(

@@ -11,7 +11,9 @@ from django.test import Client
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.serialization import encode_normalized_payload
+from tests.admin.factories import create_failure
 from tests.admin.helpers import get_page_text
+from tests.admin.paths import GROUPS, JOBS
 
 REASON = "It would be counted {twice} in 100% of cases."
 PAYLOAD = json.loads(encode_normalized_payload([], {}, retry_refusal=REASON))
@@ -68,3 +70,29 @@ def test_command_reports_the_reason(make_job: Callable[..., Job], state: str) ->
     with pytest.raises(CommandError, match="Some jobs were not changed"):
         call_command("pgqueue", "jobs", "retry", str(job.pk), stdout=out)
     assert out.getvalue() == f"0 jobs changed; 1 skipped: {REASON}\n"
+
+
+def test_failure_group_offers_only_the_jobs_that_can_be_retried(
+    make_job: Callable[..., Job], superuser_client: Client
+) -> None:
+    for _ in range(2):
+        create_failure(make_job("failed", payload=PAYLOAD))
+    page = superuser_client.get(GROUPS)
+    assert f"2 jobs cannot be retried: {REASON}" in get_page_text(page) and "/retry/" not in page.text
+    create_failure(make_job("failed"))
+    assert f"Retry 1 job 2 jobs cannot be retried: {REASON}" in get_page_text(superuser_client.get(GROUPS))
+
+
+def test_taken_unique_key_replaces_the_buttons_with_the_reason(
+    make_job: Callable[..., Job], superuser_client: Client
+) -> None:
+    jobs = [make_job("failed", unique_key="k") for _ in range(3)]
+    for job, exception in zip(jobs, "AAB", strict=True):
+        create_failure(job, exception)
+    assert [row.retryable for row in superuser_client.get(GROUPS).context["rows"]] == [1, 1]
+    url = f"{JOBS}{jobs[0].pk}/change/"
+    assert "/retry/" in superuser_client.get(url).text
+    make_job("ready", unique_key="k")
+    for page in map(superuser_client.get, (GROUPS, url)):
+        assert "has the same unique key" in get_page_text(page)
+        assert "/retry/" not in page.text

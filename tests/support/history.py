@@ -2,6 +2,8 @@
 
 import re
 
+from django.db.models import Q
+
 from django_pgqueue.monitoring.job_story.explain import JobHistory, get_job_history
 from django_pgqueue.monitoring.job_story.history import fetch_job_with_history_fields
 
@@ -10,7 +12,10 @@ def load_job_history(
     job_id: int, *, failures: bool = True, rejections: bool = True, events: bool = True
 ) -> JobHistory:
     job = fetch_job_with_history_fields(job_id, using="default")
-    return get_job_history(job, failures=failures, rejections=rejections, events=events, using="default")
+    visible = {True: Q(), False: Q(pk__in=())}
+    return get_job_history(
+        job, failures=visible[failures], rejections=visible[rejections], events=events, using="default"
+    )
 
 
 def get_history_summary(

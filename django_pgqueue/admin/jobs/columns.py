@@ -12,14 +12,13 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ...constants import CANCELLATION_KINDS, FINISHED_STATES, SETTLE_TASK, WAITING_STATES, FailureKind, State
+from ...constants import CANCELLATION_KINDS, SETTLE_TASK, WAITING_STATES, FailureKind, State
 from ...db.routing import get_queue_database
 from ...formatting import format_duration, format_number, get_first_line
 from ...models import Job
 from ..display import (
     EMPTY_VALUE,
     admin_url,
-    render_job_link,
     render_link,
     render_name,
     render_time_element,
@@ -200,33 +199,9 @@ def _mask_key(job: Job, key: str) -> str:
 
 @admin.display(description=gettext_lazy("unique key"))
 def unique_key(job: Job) -> str:
-    """Show the job's unique key, which prevents duplicate jobs from being enqueued.
-
-    If this job is finished and an unfinished job now uses the same key, link to that job, because it prevents
-    this one from being retried.
-    """
+    """Show the job's unique key, which prevents duplicate jobs from being enqueued."""
     if job.unique_key is None:
         return EMPTY_VALUE
     until = _("held until the job starts") if job.unique_until_start else _("held until the job finishes")
-    html = format_html(
-        '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}',
-        _mask_key(job, job.unique_key),
-        until,
-    )
-    holder = _find_other_job_with_unique_key(job)
-    if holder is not None:
-        link = render_job_link(holder)
-        html = format_html("{}; {}", html, format_html(_("currently held by job {}"), link))
-    return format_html("{}</span>", html)
-
-
-def _find_other_job_with_unique_key(job: Job) -> int | None:
-    """Return the ID of an unfinished job with the same task and unique key as this finished job.
-
-    Return None if there is no such job, or if `job` is not finished.
-    """
-    if job.unique_key is None or job.state not in FINISHED_STATES:
-        return None
-    others = Job.objects.using(get_queue_database()).with_unique_key(job.task, job.unique_key)
-    holder_id: int | None = others.values_list("pk", flat=True).first()
-    return holder_id
+    html = '<span class="pgqueue-worker">{}</span> <span class="pgqueue-quiet">{}</span>'
+    return format_html(html, _mask_key(job, job.unique_key), until)

@@ -83,9 +83,9 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         return {}
     history = get_job_history(
         row,
-        failures=display.current_user_can_view("failure"),
-        rejections=display.current_user_can_view("rejection"),
-        events=display.current_user_can_view("event"),
+        failures=display.match_visible("failure"),
+        rejections=display.match_visible("rejection"),
+        events=display.can_view_all("event"),
         using=using,
         redact=redact,
     )
@@ -116,7 +116,8 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         else [],
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
-        "can_view_claim_times": all(map(display.current_user_can_view, ("failure", "rejection"))),
+        "can_view_claim_times": all(map(display.can_view_all, ("failure", "rejection"))),
+        "can_name_other_jobs": display.can_view_all("job"),
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
         "is_truncated": bool(history.has_more),
         "record_links": [

@@ -142,7 +142,7 @@ class JobChangeList(BoundedChangeList):
     @property
     def failure_groups_url(self) -> str:
         """The URL that groups these failed jobs by cause. Empty if its Retry buttons would cover other jobs too."""
-        if self.tab != State.FAILED or self.query.strip() or not display.current_user_can_view("failure"):
+        if self.tab != State.FAILED or self.query.strip() or not display.can_view_all("failure"):
             return ""
         params = {"over": ANY_TIME}
         for spec in self.filter_specs:
@@ -201,7 +201,7 @@ class JobChangeList(BoundedChangeList):
         if not (terms.filters or terms.words):
             return jobs
         # Django calls this method again to run an action.
-        if self.search_result is None and identifier is not None:
+        if self.search_result is None:
             external_matches = self._find_jobs_by_external_id(identifier, jobs.db)
             self.exact_match_ids = (
                 *external_matches,
@@ -212,10 +212,11 @@ class JobChangeList(BoundedChangeList):
                 .values_list("job", flat=True),
                 *([] if job_id is None else [job_id]),
             )
-            if external_matches and job_id is None:  # A number is likely to be an argument too.
+            # A number or a filter is likely to match an argument too.
+            if external_matches and job_id is None and not terms.filters:
                 self.search_result = JobSearchResult(is_complete=len(external_matches) <= MAX_SEARCH_MATCHES)
-        if self.search_result is None:
-            self.search_result = self._run_search(request, jobs, term)
+            else:
+                self.search_result = self._run_search(request, jobs, term)
         matches = jobs.filter(pk__in=[*self.exact_match_ids, *self.search_result.job_ids])
         if job_id is None or self.params.get(ORDER_VAR):
             return matches
@@ -226,7 +227,7 @@ class JobChangeList(BoundedChangeList):
             jobs,
             term,
             redact=self.model_admin.redact,
-            include_errors=display.current_user_can_view("failure"),
+            visible_failures=display.match_visible("failure"),
         )
         return search.run(
             before_id=parse_row_id(request.GET.get(BEFORE_PARAM, "").strip()),
@@ -342,6 +343,9 @@ class JobChangeList(BoundedChangeList):
         lines = [exact % {"name": item.name, "value": item.text} for item in terms.filters]
         lines += [f"{_('Workflow')}: #{pk}" for pk in terms.workflow_ids]
         lines += [_("The job matches the search term “%(word)s”") % {"word": word} for word in terms.words]
+        has_key = Q(pk__in=self.exact_match_ids) | Q(unique_key=terms.identifier)
+        if terms.filters and self.queryset.filter(has_key).exists():
+            lines.append(_("Or the job has the key or external ID “%(key)s”") % {"key": terms.identifier})
         for spec in self.filter_specs:
             choices = list(spec.choices(self))[1:]  # The first is "All".
             lines += [
@@ -370,7 +374,8 @@ class JobChangeList(BoundedChangeList):
 def build_last_error_expression() -> Case:
     """Return an expression for the kind, class and message of a job's latest failure. It is NULL after a success."""
     # Ordering by `id + 0` makes PostgreSQL use the index on the job ID instead of the primary key.
-    failures = Failure.objects.filter(job_id=OuterRef("pk")).order_by((F("id") + 0).desc())
+    visible = Failure.objects.filter(display.match_visible("failure"))
+    failures = visible.filter(job_id=OuterRef("pk")).order_by((F("id") + 0).desc())
     error = JSONObject(
         kind="kind", exception_class="exception_class", message=Left("message", MAX_LINE_CHARS)
     )

@@ -17,7 +17,7 @@ from time import monotonic
 from typing import Any
 
 from django.db import OperationalError
-from django.db.models import QuerySet, TextField, Value
+from django.db.models import Q, QuerySet, TextField, Value
 from django.db.models.functions import Concat
 from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
@@ -55,14 +55,13 @@ class SearchTerms:
         filters: The terms of the form `name=value`.
         workflow_ids: The IDs in the terms of the form `workflow=ID`, which are not among the filters.
         words: The other terms. As in Django's admin, a quoted phrase counts as one word.
-        identifier: The text to look up as a unique key or an external ID. It is None if there are filters, which
-            must select no other jobs.
+        identifier: The whole text. A job with this key or external ID matches, whatever the other parts say.
     """
 
     filters: tuple[NameValueFilter, ...]
     workflow_ids: tuple[int, ...]
     words: tuple[str, ...]
-    identifier: str | None
+    identifier: str
 
     @classmethod
     def parse(cls, text: str) -> SearchTerms:
@@ -83,7 +82,7 @@ class SearchTerms:
             filters=tuple(NameValueFilter.parse(pair) for pair in pairs if ids[pair] is None),
             workflow_ids=tuple(pk for pk in ids.values() if pk is not None),
             words=tuple(_remove_quotes(term) for term in terms if not NAME_VALUE_RE.match(term)),
-            identifier=None if pairs else _remove_quotes(text),
+            identifier=_remove_quotes(text),
         )
 
 
@@ -107,18 +106,18 @@ class JobSearchResult:
 class JobSearch:
     """A search for `SearchTerms` in a queryset of jobs.
 
-    Words ignore case. A number matches only as a whole, so 42 does not match 1425. Pass `include_errors=False` if
-    the user lacks permission to view failures.
+    Words ignore case. A number matches only as a whole, so 42 does not match 1425. Only the failures that match
+    `visible_failures` are searched.
     """
 
     def __init__(
-        self, jobs: QuerySet[Any], term: str, *, redact: Callable[[Any], Any], include_errors: bool
+        self, jobs: QuerySet[Any], term: str, *, redact: Callable[[Any], Any], visible_failures: Q
     ) -> None:
         self._jobs = jobs
         self._terms = SearchTerms.parse(term)
         self._reader = JobValueReader(redact)
         self._matcher = NameValueMatcher(self._terms.filters, self._reader)
-        self._include_errors = include_errors
+        self._visible_failures = visible_failures
         self._patterns_by_word = {word: _build_pattern(word) for word in self._terms.words}
         self._find_error_matches = lru_cache(len(self._terms.words))(self._find_jobs_with_matching_error)
 
@@ -150,8 +149,8 @@ class JobSearch:
             below = {} if before_id is None else {"pk__lt": before_id}
             lowest_id = all_ids.filter(**below)[MAX_ROWS_PER_STATEMENT - 1 :].first()
             for job, batch_ids in iter_stored_jobs(self._jobs.filter(**below, pk__gte=lowest_id or 0)):
-                is_match = self._has_words(job, batch_ids) and (
-                    not self._terms.filters or self._matcher.select(job)
+                is_match = job.unique_key == self._terms.identifier or (
+                    self._has_words(job, batch_ids) and (not self._terms.filters or self._matcher.select(job))
                 )
                 yield job.pk, [job.pk] if is_match else []
             if lowest_id is None:
@@ -160,7 +159,7 @@ class JobSearch:
             before_id = lowest_id
 
     def _has_words(self, job: StoredJob, batch_ids: range) -> bool:
-        if not self._terms.words or (job.unique_key is not None and job.unique_key == self._terms.identifier):
+        if not self._terms.words:
             return True
         arguments = format_arguments(job.task, job.payload, self._reader).replace(REDACTED, "\n")
         text = f"{job.task}\n{arguments}".casefold()
@@ -170,11 +169,9 @@ class JobSearch:
         )
 
     def _find_jobs_with_matching_error(self, job_ids: range, word: str) -> set[int]:
-        if not self._include_errors:
-            return set()
         failures = (
             Failure.objects.using(self._jobs.db)
-            .filter(job_id__gte=job_ids[0], job_id__lte=job_ids[-1])
+            .filter(self._visible_failures, job_id__gte=job_ids[0], job_id__lte=job_ids[-1])
             .alias(text=Concat("exception_class", Value(": "), "message", output_field=TextField()))
         )
         pattern = self._patterns_by_word[word].pattern

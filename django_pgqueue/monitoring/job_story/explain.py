@@ -127,16 +127,16 @@ class JobHistory:
 def get_job_history(
     job: HistoryJob,
     *,
-    failures: bool,
-    rejections: bool,
+    failures: Q,
+    rejections: Q,
     events: bool,
     using: str,
     redact: Callable[[Any], Any] = redact_secrets,
 ) -> JobHistory:
     """Return a job's attempts and timeline, with an explanation of its current state.
 
-    `job` must come from `fetch_job_with_history_fields()`. Pass False for `failures`, `rejections` or `events` to leave
-    out records that the user may not view. `redact` hides arguments, and so decides whether the limit key is masked.
+    `job` must come from `fetch_job_with_history_fields()`. `failures`, `rejections` and `events` select the records
+    that the user may view. `redact` hides arguments, and so decides whether the limit key is masked.
     """
     records = fetch_job_history_records(
         job, failures=failures, rejections=rejections, events=events, using=using
@@ -227,9 +227,17 @@ def _describe_limits_paused_by(
 def _describe_retry_refusal(job: HistoryJob, using: str) -> JobHistoryMessage | None:
     if job.retry_refusal is not None:
         return build_message(_("Retry is not available. {why}"), why=job.retry_refusal)
-    if not job.has_needs or job.state in UNFINISHED_STATES:
+    if job.state in UNFINISHED_STATES:
         return None
-    if (failed := find_failed_prerequisites([job.pk], using=using).get(job.pk)) is None:
+    if job.unique_key is not None and not (job.unique_until_start and job.started_at):
+        for pk, state in (
+            Job.objects.using(using).with_unique_key(job.task, job.unique_key).values_list("pk", "state")
+        ):
+            holder = ModelObjectReference(model_name="job", key=str(pk), state=state)
+            return build_message(
+                _("Retry is not available while job {job} has the same unique key."), job=holder
+            )
+    if not (job.has_needs and (failed := find_failed_prerequisites([job.pk], using=using).get(job.pk))):
         return None
     state, job_id = failed
     if not state:

@@ -63,6 +63,8 @@ _COLUMNS = (
     "max_attempts",
     "awaits_prerequisites",
     "limit_key",
+    "unique_key",
+    "unique_until_start",
     "workflow_id",
     "enqueued_at",
     "run_after",
@@ -251,21 +253,21 @@ class JobHistoryRecords:
 
 
 def fetch_job_history_records(
-    job: HistoryJob, *, failures: bool, rejections: bool, events: bool, using: str
+    job: HistoryJob, *, failures: Q, rejections: Q, events: bool, using: str
 ) -> JobHistoryRecords:
     """Fetch a job's recent failures, rejected writes and events.
 
-    Each boolean argument selects one kind of record. `job` must come from `fetch_job_with_history_fields()`.
+    The arguments are those of `get_job_history()`.
     """
     rows_by_kind = {
-        "failures": _fetch_failures(job, using) if failures else [],
-        "rejections": _fetch_rejected_writes(job.pk, using) if rejections else [],
+        "failures": _fetch_failures(job, failures, using),
+        "rejections": _fetch_rejected_writes(job.pk, rejections, using),
         "events": _fetch_events(job.pk, using) if events else [],
     }
     return JobHistoryRecords(
         job=job,
         workers=job.last_workers or [],
-        can_view_failures=failures,
+        can_view_failures=not failures,
         can_view_events=events,
         has_more=frozenset(name for name, rows in rows_by_kind.items() if len(rows) > MAX_HISTORY_ROWS),
         **{name: rows[:MAX_HISTORY_ROWS][::-1] for name, rows in rows_by_kind.items()},
@@ -317,10 +319,9 @@ def fetch_job_with_history_fields(job_id: int, *, using: str, **extra_annotation
     return cast("HistoryJob | None", job)
 
 
-def _fetch_failures(job: HistoryJob, using: str) -> list[Any]:
-    rows = _select_newest_rows(
-        Failure.objects.using(using).filter(job_id=job.pk), Failure.objects.using(using)
-    )
+def _fetch_failures(job: HistoryJob, visible: Q, using: str) -> list[Any]:
+    failures = Failure.objects.using(using)
+    rows = _select_newest_rows(failures.filter(visible, job_id=job.pk), failures)
     is_lost = job.lacks_result and job.awaited_state == State.DONE
     deaths: list[Any] = build_death_failures(job) if is_lost else []
     for death in deaths:
@@ -333,14 +334,14 @@ def _fetch_failures(job: HistoryJob, using: str) -> list[Any]:
     )
 
 
-def _fetch_rejected_writes(job_id: int, using: str) -> list[Any]:
+def _fetch_rejected_writes(job_id: int, visible: Q, using: str) -> list[Any]:
     """Fetch the updates to this job that were rejected because a worker had lost its lease.
 
     Records from before the job was enqueued are ignored, because they belong to a deleted job whose ID was
     reused.
     """
     rows = Rejection.objects.using(using).filter(job_id=job_id, created_at__gte=_enqueued_at_subquery(job_id))
-    return list(_select_newest_rows(rows, Rejection.objects.using(using)))
+    return list(_select_newest_rows(rows.filter(visible), Rejection.objects.using(using)))
 
 
 def _select_newest_rows(job_rows: QuerySet[Any], all_rows: QuerySet[Any]) -> QuerySet[Any]:
