@@ -7,7 +7,7 @@ therefore import the code that builds a page, `monitoring` and `operations` lazi
 from .failures import FailureAdmin
 from .jobs.model_admin import JobAdmin
 from .limits import LimitAdmin
-from .menu_entries import DashboardAdmin, TaskStatsAdmin
+from .menu_entries import DashboardAdmin, TaskStatsAdmin, WorkflowListAdmin
 from .queues import QueueAdmin
 from .rejections import RejectionAdmin
 from .schedules import ScheduleAdmin
@@ -23,4 +23,5 @@ __all__ = [
     "ScheduleAdmin",
     "TaskStatsAdmin",
     "WorkerAdmin",
+    "WorkflowListAdmin",
 ]

@@ -1,4 +1,4 @@
-"""The admins of the dashboard and the Tasks page, whose models exist only as entries in the admin's menu."""
+"""The admins of the dashboard, Tasks and Workflows, whose models exist only as entries in the admin's menu."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from django.db.models import Model
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, reverse
 
-from ..models import Dashboard, TaskStats
+from ..models import Dashboard, Job, TaskStats, WorkflowList
 from . import display
 from .base import ReadOnlyAdmin
 from .databases import add_database_to_url, get_page_database
@@ -37,9 +37,25 @@ class DashboardAdmin(ReadOnlyAdmin):
         return any(display.has_view_permission(request, model) for model in DISPLAYED_MODELS)
 
 
+@admin.register(WorkflowList)
+class WorkflowListAdmin(DashboardAdmin):
+    """Add a link to the job admin's Workflows page to the admin's menu."""
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Redirect to the Workflows page."""
+        return HttpResponseRedirect(display.admin_url("job_workflows"))
+
+    def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
+        """Show the menu entry to users who can view jobs."""
+        site = self.admin_site
+        return site.is_registered(Job) and site.get_model_admin(Job).has_view_permission(request)
+
+
 @admin.register(TaskStats)
 class TaskStatsAdmin(ReadOnlyAdmin):
-    """Show the statistics and the backlog of each task, to users who can view jobs."""
+    """Show the statistics and the backlog of each task, to users who can view all jobs."""
 
     class Media:
         css = {"all": ["django_pgqueue/dashboard.css"]}
@@ -52,8 +68,8 @@ class TaskStatsAdmin(ReadOnlyAdmin):
         ]
 
     def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        """Return whether the user can view jobs."""
-        return display.has_view_permission(request, "job")
+        """Return whether the user can view all jobs, because the statistics cannot leave out hidden ones."""
+        return display.can_view_all("job", request)
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None

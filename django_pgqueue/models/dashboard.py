@@ -1,4 +1,4 @@
-"""The `Dashboard` and `TaskStats` proxy models, which exist because the admin's menu can list only models."""
+"""Proxy models for pages, which exist because the admin's menu can list only models."""
 
 from django.utils.translation import gettext_lazy as _
 
@@ -25,3 +25,14 @@ class TaskStats(Queue):
         required_db_vendor = "postgresql"
         verbose_name = _("task")
         verbose_name_plural = _("tasks")
+
+
+class WorkflowList(Queue):
+    """A placeholder for the Workflows page's entry in the admin's menu. It has no table or permissions of its own."""
+
+    class Meta:
+        proxy = True
+        default_permissions = ()
+        required_db_vendor = "postgresql"
+        verbose_name = _("Workflow")
+        verbose_name_plural = _("Workflows")

@@ -33,6 +33,11 @@ def release(ok: bool = True) -> None:
     assert ok
 
 
+@task
+def release_in_steps(ok: bool = True, queue: str = "default") -> Any:
+    return chain(release.s(), release.using(queue_name=queue).s(ok))
+
+
 def enqueue_order(ok: bool = True, *, can_undo: bool = True) -> Any:
     return chain(reserve.s(), reserve.s(ok)).enqueue(on_failure=release.s(can_undo))
 
@@ -171,3 +176,53 @@ def test_settling_task_has_a_statistics_page_but_is_not_listed(superuser_client:
     tasks = "/admin/django_pgqueue/taskstats/"
     assert "1 blocked" in get_page_text(superuser_client.get(f"{tasks}task/", {"task": SETTLE_TASK}))
     assert SETTLE_TASK not in get_page_html(superuser_client.get(tasks))
+
+
+@pytest.mark.parametrize(("ok", "state"), [(True, "done"), (False, "failed")])
+def test_compensation_has_the_state_of_its_returned_steps(
+    superuser_client: Client, ok: bool, state: str
+) -> None:
+    pk = chain(reserve.s(), reserve.s(False)).enqueue(on_failure=release_in_steps.s(ok)).workflow_id
+    run_all()
+    assert read_rows(superuser_client)[pk][2] == state
+    assert read_rows(superuser_client, "?state=unfinished") == {}
+    assert f"{release_in_steps.module_path}, {state}" in run_jobs_command("explain", str(pk))[0]
+
+
+def test_waiting_compensation_is_unfinished_and_its_cancellation_warns(superuser_client: Client) -> None:
+    undo = release_in_steps.s(queue="reports")
+    pk = chain(reserve.s(), reserve.s(False)).enqueue(on_failure=undo).workflow_id
+    operations.pause_queue("reports")
+    run_all()
+    step = Job.objects.unfinished().get()
+    assert read_rows(superuser_client, "?state=unfinished")[pk][2] == "ready"
+    warning = "This stops the on_failure step of 1 workflow"
+    for view in ("cancel", "cancel-workflow", "delete"):
+        assert warning in get_page_text(superuser_client.post(f"{JOBS}{step.pk}/{view}/")), view
+    assert warning in run_jobs_command("cancel", str(step.pk))[0]
+    assert read_rows(superuser_client, "?state=cancelled")[pk][2] == "cancelled"
+
+
+def test_cancelling_the_steps_of_an_ordinary_job_does_not_warn() -> None:
+    operations.pause_queue("reports")
+    release_in_steps.enqueue(queue="reports")
+    run_all()
+    assert workflows.describe_compensation_changes([Job.objects.unfinished().get().pk], using="default") == []
+
+
+def test_workflow_is_found_by_its_id_or_that_of_a_job(superuser_client: Client) -> None:
+    results, _ = enqueue_order(), enqueue_order()
+    pk, lone = results.workflow_id, reserve.enqueue().id
+    for term in (pk, f"%23{pk}", f"+{results.ids[1]}&state=failed"):
+        assert list(read_rows(superuser_client, f"?q={term}")) == [pk], term
+    for term in (lone, "x", "%00", "9" * 30):
+        assert read_rows(superuser_client, f"?q={term}") == {}, term
+    Job.objects.filter(pk=pk).delete()
+    assert list(read_rows(superuser_client, f"?q={pk}")) == [pk]
+
+
+def test_admin_index_leads_to_the_page(make_staff_client: Staff) -> None:
+    client, entry = make_staff_client("view_job"), "/admin/django_pgqueue/workflowlist/"
+    assert f'href="{entry}">Workflows<' in client.get("/admin/").text
+    assert client.get(entry)["Location"] == WORKFLOWS
+    assert entry not in make_staff_client("view_worker").get("/admin/").text

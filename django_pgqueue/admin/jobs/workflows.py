@@ -7,6 +7,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
@@ -46,18 +47,27 @@ TABS: dict[str, tuple[Any, tuple[State, ...]]] = {
 
 
 def workflow_list_view(job_admin: JobAdmin, request: HttpRequest) -> HttpResponse:
-    """List the workflows whose first job the user can view, newest first."""
+    """List the workflows whose first job the user can view, newest first, or search for one by ID."""
     if not job_admin.has_view_permission(request):
         raise PermissionDenied
-    tab = request.GET["state"] if request.GET.get("state") in TABS else ""
+    term = request.GET.get(SEARCH_VAR, "").strip()
+    tab = request.GET["state"] if request.GET.get("state") in TABS and not term else ""
     using, states = get_queue_database(), TABS[tab][1]
     before = parse_row_id(request.GET.get(BEFORE_PARAM)) or MAX_ID
-    ids = workflows.find_workflow_ids(states, before=before, limit=WORKFLOWS_PER_PAGE + 1, using=using)
+    if (
+        term
+    ):  # A workflow is found by its own ID, even if its first job is gone, or by the ID of any of its jobs.
+        pk = parse_row_id(term.removeprefix("#")) or 0
+        pk = job_admin.get_queryset(request).filter(pk=pk).values_list("workflow_id", flat=True).first() or pk
+        ids = [pk] if Job.objects.using(using).filter(workflow_id=pk).exists() else []
+    else:
+        ids = workflows.find_workflow_ids(states, before=before, limit=WORKFLOWS_PER_PAGE + 1, using=using)
     summaries = workflows.summarize_workflows(ids[:WORKFLOWS_PER_PAGE], using)
     jobs = job_admin.get_queryset(request).in_bulk([each.first_job_id for each in summaries])
     totals = count_jobs_by_state(Job.objects.using(using), states)
     context = {
         "title": _("Workflows"),
+        "term": term,
         "tabs": [
             (label, admin_url("job_workflows", state=name), name == tab)
             for name, (label, _states) in TABS.items()
