@@ -164,8 +164,9 @@ class StatusPageAdmin(ReadOnlyAdmin):
         ]  # fmt: skip
         listed = sorted(changes, reverse=True)[end - HISTORY_PAGE_SIZE : end]
         names = self.get_history_names({pk: name for _at, _actor, pk, name, _text in reversed(listed)})
+        subject = obj or (unquote(object_id) if object_id else capfirst(self.opts.verbose_name_plural))
         context = {
-            "title": _("Change history: %s") % capfirst(self.opts.verbose_name_plural),
+            "title": _("Change history: %s") % subject,
             "rows": [(format_timestamp(at), actor, names[pk], text) for at, actor, pk, _name, text in listed],
             "next_page": len(changes) > end and page + 1,
             **(extra_context or {}),

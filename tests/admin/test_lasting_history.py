@@ -209,3 +209,13 @@ def test_page_of_an_exited_worker_leads_to_the_list(
     page = superuser_client.get(f"{WORKERS}box_3A1/change/", follow=True)
     assert page.redirect_chain == [(WORKERS, 302)] and "Worker box:1 has exited." in page.text
     assert make_staff_client("view_job").get(f"{WORKERS}box_3A1/change/").status_code == 403
+
+
+def test_history_is_titled_with_its_row(superuser_client: Client) -> None:
+    for url, subject in (
+        (QUEUES, "Queues"),
+        (f"{QUEUES}*/", "all queues"),
+        (f"{SCHEDULES}{create_schedule().pk}/", "nightly"),
+        (f"{WORKERS}gone/", "gone"),
+    ):
+        assert superuser_client.get(f"{url}history/").context["title"] == f"Change history: {subject}"
