@@ -1,10 +1,11 @@
 """A worker gives a task's limit to a job that was enqueued without one."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 
 import pytest
+from django.db import transaction
 
 from django_pgqueue import Limit, Middleware, Rate, task
 from django_pgqueue.models import Job
@@ -38,6 +39,10 @@ def crawl(host):
     calls.append(host)
 
 
+@task(limit=get_host, concurrency=1)
+def fetch(host): ...
+
+
 @task(limit=lambda: TENANT.get(), concurrency=1)
 def report(): ...
 
@@ -51,6 +56,16 @@ class SetTenant(Middleware):
     def wrap_attempt(self, attempt):
         with TENANT.set("acme"):
             yield
+
+
+class SuppressErrors(Middleware):
+    def wrap_attempt(self, attempt):
+        return suppress(Exception)
+
+
+class Atomic(Middleware):
+    def wrap_attempt(self, attempt):
+        return transaction.atomic()
 
 
 @pytest.fixture(autouse=True)
@@ -84,9 +99,28 @@ def test_backlog_and_retries_obey_a_new_rate():
 
 
 def test_old_job_whose_key_is_none_runs_at_once():
-    job_id = add_old_job(crawl, None)
+    job_id = add_old_job(fetch, None)
     assert len(run_jobs().done) == 1
     assert row(job_id).limit_key is None
+
+
+def test_ordered_job_does_not_wait_for_an_old_job_whose_key_is_none():
+    job_id = add_old_job(crawl, None)
+    run_jobs()
+    Job.objects.update(state="ready", finished_at=None)
+    assert claim_one().job_id == job_id
+    crawl.enqueue("a")
+    assert len(run_jobs().done) == 1
+    assert row(job_id).limit_key is None
+
+
+@pytest.mark.parametrize("middleware", ["SuppressErrors", "Atomic"])
+def test_middleware_cannot_suppress_or_roll_back_the_new_limit(settings, middleware):
+    options = {"MIDDLEWARE": [f"{__name__}.{middleware}"]}
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    job_id = add_old_job(crawl, "a")
+    run_jobs(), run_jobs()
+    assert (row(job_id).state, calls) == ("done", ["key of a", "a"])
 
 
 def test_exemption_from_the_time_of_enqueueing_stays():
