@@ -11,7 +11,7 @@ from datetime import timedelta
 
 from ..constants import LIMIT_SOURCE_KEY, ORDERED
 from ..db.sql import fetch_all
-from ..tasks.limits import get_ordered_tasks
+from ..tasks.limits import get_shared_limits
 from .lease import Lease
 from .outcomes import AttemptOutcome
 
@@ -28,7 +28,7 @@ SELECT_WAITING_JOBS = f"""
         FROM django_pgqueue_job WHERE id = ANY (%(ids)s::bigint[])
     ), earlier AS MATERIALIZED (
         SELECT id, task, unique_key, cancel_requested_at IS NOT NULL AND unique_until_start IS NULL AS is_stopping,
-               task = ANY (%(ordered)s::text[] || ARRAY(SELECT task::text FROM own WHERE is_ordered))
+               task = ANY (%(shared)s::text[] || ARRAY(SELECT task::text FROM own WHERE is_ordered))
                    AND limit_key IS NULL AND NOT payload ? '{LIMIT_SOURCE_KEY}' AS joins
         FROM (
             SELECT * FROM django_pgqueue_job WHERE state = 'running' AND lease_until > statement_timestamp()
@@ -38,8 +38,10 @@ SELECT_WAITING_JOBS = f"""
                 SELECT * FROM django_pgqueue_job WHERE state = 'ready' AND queue = last.queue
                   AND ((-priority), id) < (last.place, last.id) AND ((-priority), id) > (last.place, last.id - 10000)
                 ORDER BY (-priority) DESC, id DESC LIMIT 100) AS j) AS j
-    )
-    SELECT id FROM own WHERE is_ordered AND id > (SELECT min(id) FROM earlier WHERE joins)
+    ), joining AS MATERIALIZED (SELECT task, min(id) AS id FROM earlier WHERE joins GROUP BY task)
+    SELECT id FROM own WHERE is_ordered AND EXISTS (
+            SELECT FROM joining AS j WHERE j.id < own.id
+               AND (j.task = own.task OR ARRAY[j.task, own.task]::text[] <@ %(shared)s::text[]))
        OR cancel_requested_at IS NULL AND (task, unique_key) IN (SELECT task, unique_key FROM earlier WHERE is_stopping)
 """
 
@@ -48,8 +50,8 @@ def check_predecessors(leases: list[Lease], using: str) -> list[Lease]:
     """Clear `must_wait` for the jobs that can start. A claim's statement sets it for every unique or ordered job."""
     if not (ids := [lease.job_id for lease in leases if lease.must_wait]):
         return leases
-    # Other tasks can share an ordered limit.
-    rows = fetch_all(SELECT_WAITING_JOBS, {"ids": ids, "ordered": get_ordered_tasks()}, using)
+    shared = [path for path, limit in get_shared_limits().items() if limit.ordered]
+    rows = fetch_all(SELECT_WAITING_JOBS, {"ids": ids, "shared": shared}, using)
     waiting_ids = {job_id for (job_id,) in rows}
     return [lease._replace(must_wait=lease.job_id in waiting_ids) for lease in leases]
 

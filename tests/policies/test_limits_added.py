@@ -43,6 +43,21 @@ def crawl(host):
 def fetch(host): ...
 
 
+@task(ordered=True)
+def publish(): ...
+
+
+LINE = Limit("shared-line", ordered=True)
+
+
+@task(limit=LINE)
+def create(): ...
+
+
+@task(limit=LINE)
+def update(): ...
+
+
 @task(limit=lambda: TENANT.get(), concurrency=1)
 def report(): ...
 
@@ -112,6 +127,16 @@ def test_ordered_job_does_not_wait_for_an_old_job_whose_key_is_none():
     crawl.enqueue("a")
     assert len(run_jobs().done) == 1
     assert row(job_id).limit_key is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "waits"), [(publish, update, False), (create, publish, False), (create, update, True)]
+)
+def test_ordered_job_waits_for_another_task_only_if_both_have_a_shared_limit(old, new, waits):
+    add_old_job(old)
+    claim_one()
+    new.enqueue()
+    assert len(run_jobs().done) == (not waits)
 
 
 @pytest.mark.parametrize("middleware", ["SuppressErrors", "Atomic"])
