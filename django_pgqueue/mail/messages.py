@@ -155,9 +155,7 @@ def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: b
             continue
         is_property = hasattr(inherited.get(name), "__get__")
         try:
-            if (
-                is_property
-            ):  # On a copy, because what a property caches might not be storable in a later send().
+            if is_property:  # On a copy, because a later send() may be unable to store what it caches.
                 value = getattr(copy(message), name)
             # Anymail interprets this in the current time zone, which can be different in the worker.
             if name == "send_at" and isinstance(value, date):
