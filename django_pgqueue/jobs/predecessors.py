@@ -9,7 +9,7 @@
 
 from datetime import timedelta
 
-from ..constants import LIMIT_SOURCE_KEY, ORDERED
+from ..constants import LIMIT_SOURCE_KEY, ORDERED, WAIT_FOR_EARLIER_JOB_NOTE
 from ..db.sql import fetch_all
 from ..tasks.limits import get_shared_limits
 from .lease import Lease
@@ -58,5 +58,7 @@ def check_predecessors(leases: list[Lease], using: str) -> list[Lease]:
 
 def build_waiting_outcome(lease: Lease) -> AttemptOutcome:
     """Return the outcome that makes a job with `must_wait` try again, without using an attempt."""
-    delay = timedelta(seconds=min(lease.generation - IMMEDIATE_WAITS, MAX_WAIT_SECONDS))
-    return AttemptOutcome.snoozed(lease, delay, "for an earlier job with its key")._replace(keeps_expiry=True)
+    # Each try of a rate-limited job uses a token.
+    seconds = MAX_WAIT_SECONDS if lease.has_rate_limit else lease.generation - IMMEDIATE_WAITS
+    delay = timedelta(seconds=min(seconds, MAX_WAIT_SECONDS))
+    return AttemptOutcome.snoozed(lease, delay, WAIT_FOR_EARLIER_JOB_NOTE)._replace(keeps_expiry=True)

@@ -8,6 +8,7 @@ import email.policy
 import json
 import re
 from base64 import b64decode, b64encode
+from contextlib import ExitStack
 from copy import copy, deepcopy
 from datetime import date, datetime, time
 from email.header import Header, decode_header
@@ -22,6 +23,7 @@ from typing import Any
 from django.core.mail import EmailMessage, EmailMultiAlternatives
 from django.core.mail import message as django_message
 from django.core.mail.backends import console, locmem, smtp
+from django.db import connections, transaction
 from django.utils.functional import Promise
 
 from ..conf import ensure_aware
@@ -62,7 +64,8 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
     """
     _check_rendering_methods(type(message))
     max_bytes = get_max_email_bytes()
-    _check_content_size(message, max_bytes)
+    # Base64 adds a third to the parts, and escaping can double a property's text.
+    spare_bytes = (max_bytes - _check_content_size(message, max_bytes) * 4 // 3) // 2
     requires_attributes = not backend_class.__module__.startswith("django.")
     stored: dict[str, Any] = {
         "subject": None if message.subject is None else _encode(str(message.subject)),
@@ -76,7 +79,7 @@ def encode_message(message: EmailMessage, backend_class: type) -> dict[str, Any]
             for item in getattr(message, "alternatives", ())
         ],
         "attachments": [_encode_attachment(item) for item in message.attachments],
-        "attributes": _encode_attributes(message, max_bytes, are_required=requires_attributes),
+        "attributes": _encode_attributes(message, max_bytes, spare_bytes, are_required=requires_attributes),
     }
     if issubclass(backend_class, STANDARD_BACKENDS):
         # A subclass of the SMTP backend may replace the addresses, or use SMTPUTF8.
@@ -120,13 +123,14 @@ def _validate_and_render(message: EmailMessage, *, requires_ascii: bool) -> None
     message.message().as_bytes()
 
 
-def _check_content_size(message: EmailMessage, max_bytes: int) -> None:
-    """Refuse a message before its parts are encoded and rendered, which copies a shared part for each use."""
+def _check_content_size(message: EmailMessage, max_bytes: int) -> int:
+    """Return the size of a message's parts, or refuse it before encoding them copies a shared part for each use."""
     parts = [*getattr(message, "alternatives", ()), *message.attachments]
     values = (value for part in parts if isinstance(part, list | tuple) for value in part)
     if (size := sum(len(value) for value in values if isinstance(value, str | bytes))) > max_bytes:
         error = build_size_error("its parts", size, max_bytes, is_exact=False)
         raise InvalidPayload(TOO_LARGE.format(error))
+    return size
 
 
 def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
@@ -139,7 +143,7 @@ def _check_rendering_methods(message_class: type[EmailMessage]) -> None:
             )
 
 
-def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: bool) -> str:
+def _encode_attributes(message: EmailMessage, max_bytes: int, spare_bytes: int, *, are_required: bool) -> str:
     """Return the other data of a message and its class, such as `content_subtype` or Anymail's `tags`."""
     inherited = {
         name: value
@@ -155,14 +159,15 @@ def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: b
             continue
         is_property = hasattr(inherited.get(name), "__get__")
         try:
-            if is_property:  # On a copy, because a later send() may be unable to store what it caches.
-                value = getattr(copy(message), name)
+            if is_property:
+                value = _read_property(message, name)
             # Anymail interprets this in the current time zone, which can be different in the worker.
             if name == "send_at" and isinstance(value, date):
                 value = ensure_aware(
                     value if isinstance(value, datetime) else datetime.combine(value, time.min)
                 )
-            encoded[name] = normalize_json(value, name, depth=2, extended_types=True, max_bytes=max_bytes)
+            limit = spare_bytes if is_property else max_bytes
+            encoded[name] = normalize_json(value, name, depth=2, extended_types=True, max_bytes=limit)
         except Exception as error:  # A property can raise anything.
             reraise_interruption(error)
             if are_required and not is_property:
@@ -171,6 +176,15 @@ def _encode_attributes(message: EmailMessage, max_bytes: int, *, are_required: b
                     " it. Make it plain data, or delete it before you send the message."
                 ) from error
     return json.dumps(to_tagged_json(encoded), ensure_ascii=False)  # As text, the keys keep their order.
+
+
+def _read_property(message: EmailMessage, name: str) -> Any:
+    """Read a property so that neither a query that fails nor a value that it caches can break a `send()`."""
+    with ExitStack() as savepoints:
+        for connection in connections.all(initialized_only=True):
+            if connection.in_atomic_block:
+                savepoints.enter_context(transaction.atomic(using=connection.alias))
+        return getattr(copy(message), name)
 
 
 def _encode_header(value: object) -> Any:

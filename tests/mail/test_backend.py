@@ -210,6 +210,23 @@ def test_property_that_cannot_be_stored_is_left_out_each_time(
         mail.outbox.clear()
 
 
+def test_property_whose_query_fails_does_not_break_the_senders_transaction(queued: None) -> None:
+    class Welcome(EmailMessage):
+        extra = property(lambda self: connection.cursor().execute("SELECT 1 / 0"))
+
+    with transaction.atomic():
+        assert Welcome(to=TO).send() == 1
+    assert Job.objects.count() == 1
+
+
+def test_property_that_would_make_the_message_too_large_is_left_out(queued: None) -> None:
+    class Report(EmailMessage):
+        content = property(lambda self: self.attachments[0][1])
+
+    message = Report(to=TO, attachments=[("report.csv", "1234567,9\n" * 2_000_000, "text/csv")])
+    assert not hasattr(deliver(message), "content")
+
+
 def test_timeout_in_a_property_is_not_suppressed(queued: None) -> None:
     class Welcome(EmailMessage):
         @property

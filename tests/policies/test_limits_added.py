@@ -11,6 +11,7 @@ from django_pgqueue import Limit, Middleware, Rate, task
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.policies.test_limits import run_unblock
+from tests.policies.test_limits_ordered import explain
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one, new_job, row
 from tests.worker.batches import run_worker
@@ -99,6 +100,7 @@ def test_job_gets_the_limit_without_losing_its_attempt_or_its_expiry():
     assert (job.limit_key, job.limit_concurrency, job.attempts) == (rebuild.module_path, 1, 0)
     assert job.expires_at.year == 2999
     assert len(run_jobs().done) == 1
+    assert "Claimed twice" in explain(str(job_id))
 
 
 def test_backlog_and_retries_obey_a_new_rate():

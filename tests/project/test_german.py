@@ -52,8 +52,8 @@ def test_admin_shows_german_singular_and_plural_messages(db: None) -> None:
     with translation.override("de"):
         assert "fehlgeschlagen" in get_page_text(client.get(JOBS))
         for chosen, translated in (
-            (jobs[:1], "1 Job wird erneut ausgeführt."),
-            (jobs[1:], "2 Jobs werden erneut ausgeführt."),
+            (jobs[:1], "1 Job geändert (1 bereit)."),
+            (jobs[1:], "2 Jobs geändert (2 bereit)."),
         ):
             data = {"action": "retry_jobs", "index": "0", "_selected_action": chosen}
             assert translated in get_page_text(client.post(JOBS, data, follow=True))

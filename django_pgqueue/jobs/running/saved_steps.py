@@ -3,7 +3,8 @@
 Errors never quote a step's name, which often contains an argument.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -98,12 +99,31 @@ def write_side_effect_result(job: LocalJob, name: str, text: str | None, *, is_p
             retry_on_conflict(save_result)
 
 
+def save_deferred_steps(job: LocalJob) -> None:
+    """Save the values of the job's direct calls, unless a block has locked its row, and may be waiting for a call.
+
+    The end of a fenced block, and that of an unsuccessful attempt, call this again.
+    """
+    with suppress(IndexError):  # The task's threads share the values.
+        while not (job.is_finished or job.has_open_block or job.phase is Phase.COMPLETING):
+            write_side_effect_result(job, *job.deferred_steps.popleft())
+
+
+@contextmanager
+def fence_task_code(job: LocalJob) -> Iterator[None]:
+    """Run a `fence_block()`, and then save the values that other threads could not save meanwhile."""
+    with fence_block(job):
+        yield
+    if job.deferred_steps:
+        save_deferred_steps(job)
+
+
 def commit_fenced_step(
     job: LocalJob, name: str, call: Callable[[], Any], *, extended_types: bool = False
 ) -> Any:
     """Call a function in a fenced block that also saves its value. Return the value after a round trip through JSON."""
     _require_no_transaction(job)
-    with return_pooled_connection(job.using), fence_block(job):
+    with return_pooled_connection(job.using), fence_task_code(job):
         label = "the return value of the fence_once() function"
         text = job.encode_result(call(), label, extended_types=extended_types)
         # An earlier call whose connection was lost may have committed after this one looked for its value.

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext as _
 
-from ...constants import WAITING_STATES, EventKind, FailureKind, JobWriteKind
+from ...constants import (
+    WAIT_FOR_EARLIER_JOB_NOTE,
+    WAIT_FOR_LIMIT_NOTE,
+    WAITING_STATES,
+    EventKind,
+    FailureKind,
+    JobWriteKind,
+)
 from ...formatting import format_choice, format_number
 from .history import (
     AttemptRecord,
@@ -40,6 +47,7 @@ _ACTIONS_POSSIBLE_BEFORE_START = (
     JobWriteKind.FAIL,
 )
 _EVENTS_AFTER_START = (EventKind.SNOOZED, EventKind.CONFLICT)
+_EARLY_SNOOZES = (WAIT_FOR_EARLIER_JOB_NOTE, WAIT_FOR_LIMIT_NOTE)
 
 
 def explain_repeated_claims(
@@ -133,7 +141,9 @@ def _has_task_code_started(records: JobHistoryRecords, attempt: AttemptRecord) -
     is_reserved = attempt.outcome == AttemptStatus.RUNNING and records.job.attempts == 0
     return (
         (attempt.outcome in (AttemptStatus.RUNNING, AttemptStatus.DONE) and not is_reserved)
-        or (event is not None and event.kind in _EVENTS_AFTER_START)
+        or (
+            event is not None and event.kind in _EVENTS_AFTER_START and event.note_start not in _EARLY_SNOOZES
+        )
         or any(rejection.action not in _ACTIONS_POSSIBLE_BEFORE_START for rejection in attempt.rejections)
     )
 

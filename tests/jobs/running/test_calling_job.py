@@ -2,6 +2,7 @@
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from datetime import timedelta
 from decimal import Decimal
@@ -71,6 +72,24 @@ def call_in_fence(context):
         charge.call(1)
 
 
+def call_on_a_thread():
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(copy_context().run, charge.call, 1).result(timeout=20)
+        thread.submit(connections.close_all)
+
+
+def call_on_a_thread_beside_a_block(context):
+    with context.fence():
+        call_on_a_thread()
+    assert Effect.objects.exists()
+
+
+def call_on_a_thread_beside_a_block_that_rolls_back(context):
+    with suppress(KeyError), context.complete():
+        call_on_a_thread()
+        raise KeyError
+
+
 @task(takes_context=True, backoff=AT_ONCE)
 def checkout(context, name):
     globals()[name](context)
@@ -108,6 +127,13 @@ def run(each, *args):
 @pytest.mark.parametrize("name", REPEATED)
 def test_retry_gets_same_key_and_value(name, backend, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "BACKEND": f"django_pgqueue.{backend}"}}
+    assert run(checkout, name)
+
+
+@pytest.mark.parametrize(
+    "name", ["call_on_a_thread_beside_a_block", "call_on_a_thread_beside_a_block_that_rolls_back"]
+)
+def test_value_from_another_thread_is_saved_after_the_block_that_locked_the_job(name):
     assert run(checkout, name)
 
 
