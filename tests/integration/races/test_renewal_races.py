@@ -45,7 +45,7 @@ def test_heartbeat_detects_lost_lease_even_if_job_row_is_locked(short_lock_timeo
     with session() as other:
         other.execute(LOCK, [lease.job_id])
         reply = consumer.renew([lease, newer])
-    assert [(item.generation, item.verdict) for item in reply.lost] == [(1, Verdict.SUPERSEDED)]
+    assert [(item.lease.generation, item.verdict) for item in reply.lost] == [(1, Verdict.SUPERSEDED)]
     assert reply.busy == {newer.key}
 
 
