@@ -16,7 +16,6 @@ import json
 import logging.handlers
 import multiprocessing.util
 import os
-import select
 import signal
 import socket
 import sys
@@ -34,6 +33,7 @@ from django.core.cache import caches
 
 from ....db.connections import close_all_connections
 from ....db.sessions import close_connection_pools
+from ....db.sockets import wait_for_data
 from ....tasks.registry import task_providers
 from ...isolation.inheritance import discard_caches
 from ...process.open_files import flush_open_files, freeze_objects, get_all_objects
@@ -130,10 +130,8 @@ class ForkServer:
         raise ConnectionError("the fork server has died")
 
     def _wait_for_reply(self) -> bool:
-        poll = select.poll()
-        poll.register(self._socket, select.POLLIN)
         # With one long wait, the time during which a whole container is paused would count too.
-        return any(poll.poll(1000) for _ in range(REPLY_TIMEOUT_SECONDS))
+        return any(wait_for_data(1, self._socket.fileno()) for _ in range(REPLY_TIMEOUT_SECONDS))
 
 
 class ForkedProcess:
