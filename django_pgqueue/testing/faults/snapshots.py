@@ -17,6 +17,7 @@ from django.db.models import QuerySet
 
 from ... import models
 from ...models import Job
+from ..runner import shorten
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,8 +89,8 @@ class SideEffectTracker:
             rows = self._tables.capture_changes_and_roll_back(rollback)
         if (leftover := self._call_observe_callback()) != self.initial.value:
             raise AssertionError(
-                f"`observe` returned {_shorten(repr(leftover))} between runs, but "
-                f"{_shorten(repr(self.initial.value))} before the first run. It must reset its state on each "
+                f"`observe` returned {shorten(repr(leftover))} between runs, but "
+                f"{shorten(repr(self.initial.value))} before the first run. It must reset its state on each "
                 "call, for example by clearing the list of recorded calls."
             )
         return SideEffectSnapshot(rows=rows, emails=emails, value=value)
@@ -126,7 +127,9 @@ class SideEffectTracker:
             emails = "\n".join([f"{sent_count} email(s) sent instead of {expected_count}", *lines])
         value = ""
         if actual.value != expected.value:
-            value = f"`observe` returned {_shorten(repr(actual.value))} instead of {_shorten(repr(expected.value))}"
+            value = (
+                f"`observe` returned {shorten(repr(actual.value))} instead of {shorten(repr(expected.value))}"
+            )
         is_smaller = bool(value) and _is_smaller_than_expected(actual.value, expected.value)
         return SideEffectDifference(
             rows=rows,
@@ -195,7 +198,6 @@ _WRITE_COUNTS_SQL = """
 _TABLE_ROWS_SQL = "SELECT to_jsonb(t)::text FROM {} AS t"
 Rows = Counter[str]
 _MAX_ROWS_SHOWN = 3
-_MAX_TEXT_LENGTH = 160
 _EMPTY: tuple[Any, ...] = (None, "", [], {})
 
 
@@ -291,7 +293,7 @@ def _describe_row_differences(table: str, extra: Rows, missing: Rows) -> list[st
                 for name in row
                 if row[name] != expected_row[name]
             ]
-            lines.append(f"{table} {row['id']}: {_shorten(', '.join(differing))}")
+            lines.append(f"{table} {row['id']}: {shorten(', '.join(differing))}")
             extra, missing = extra - Counter([text]), missing - Counter([other])
     return [*lines, *_format_rows(f"{table}, unexpected", extra), *_format_rows(f"{table}, missing", missing)]
 
@@ -301,15 +303,10 @@ def _format_rows(label: str, rows: Rows) -> list[str]:
     if not rows:
         return []
     texts = [
-        _shorten(
+        shorten(
             ", ".join(f"{name}={value!r}" for name, value in json.loads(text).items() if value not in _EMPTY)
         )
         for text in rows.elements()
     ]
     more = f" and {len(texts) - _MAX_ROWS_SHOWN} more" if len(texts) > _MAX_ROWS_SHOWN else ""
     return [f"{label}: {'; '.join(texts[:_MAX_ROWS_SHOWN])}{more}"]
-
-
-def _shorten(text: str) -> str:
-    """Truncate text for use in an assertion message."""
-    return text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:_MAX_TEXT_LENGTH]}…"
