@@ -83,7 +83,6 @@ class Command(BasePgQueueCommand):
             raise CommandError(f"These databases are unavailable: {', '.join(errors)}.", returncode=1)
 
     def _render_databases(self, statuses: Mapping[str, _Status | str]) -> str:
-        """Render each database's report, or its error."""
         style = self.style if self.stdout.isatty() else None
         reports = []
         for alias, status in statuses.items():

@@ -43,7 +43,6 @@ class FaultReport:
     faults_injected: int
 
     def __str__(self) -> str:
-        """Return a one-line summary of how many faults were injected, and at how many places in the task."""
         return (
             f"Effect unchanged after {self.faults_injected} faults at {self.points_tested} of "
             f"{len(self.points)} points"

@@ -52,11 +52,9 @@ class SideEffectDifference:
     is_external: bool
 
     def __bool__(self) -> bool:
-        """Return whether the two runs of the task had different side effects."""
         return bool(self.rows or self.emails or self.value)
 
     def __str__(self) -> str:
-        """Describe the differences, one per line."""
         return "\n".join(filter(None, [self.rows, self.emails, self.value]))
 
 
