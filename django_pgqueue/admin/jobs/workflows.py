@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 from django.contrib import messages
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import PermissionDenied
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ...constants import MAX_ID, UNFINISHED_STATES, State, parse_row_id
 from ...db.routing import get_queue_database
 from ...db.sql import select_ids
-from ...formatting import format_number
 from ...models import Job
 from ...models.querysets import JobQuerySet
 from ...monitoring.counts import MAX_COUNT, CappedCount, count_jobs_by_state
@@ -54,9 +53,8 @@ def workflow_list_view(job_admin: JobAdmin, request: HttpRequest) -> HttpRespons
     tab = request.GET["state"] if request.GET.get("state") in TABS and not term else ""
     using, states = get_queue_database(), TABS[tab][1]
     before = parse_row_id(request.GET.get(BEFORE_PARAM)) or MAX_ID
-    if (
-        term
-    ):  # A workflow is found by its own ID, even if its first job is gone, or by the ID of any of its jobs.
+    if term:
+        # A workflow is found by its own ID, even if its first job is gone, or by the ID of any of its jobs.
         pk = parse_row_id(term.removeprefix("#")) or 0
         pk = job_admin.get_queryset(request).filter(pk=pk).values_list("workflow_id", flat=True).first() or pk
         ids = [pk] if Job.objects.using(using).filter(workflow_id=pk).exists() else []
@@ -148,16 +146,10 @@ def describe_settling_job(job: Job) -> str:
     }
 
 
-def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int) -> HttpResponse:
-    """Cancel the unfinished jobs of a job's workflow, after confirmation."""
-    if request.method != "POST":
-        return job_admin.redirect_without_acting(request, admin_url("job_change", job_id))
-    job = job_admin.get_object(request, str(job_id))
-    if not (job_admin.has_view_permission(request, job) and job_admin.allows_action(request, CANCEL)):
-        raise PermissionDenied
-    job_url = job_admin.with_preserved_filters(request, admin_url("job_change", job_id))
-    if job is None:
-        return HttpResponseRedirect(job_url)
+def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, pk: str) -> HttpResponse | None:
+    """Cancel the unfinished jobs of a job's workflow, or return the page that asks for confirmation."""
+    if (job := actions.get_job_for_action(job_admin, request, pk, CANCEL)) is None:
+        return None
     workflow_id = job.workflow_id or job.pk
     visible = job_admin.get_queryset(request).values("pk")
     jobs = workflows.select_workflow_jobs(workflow_id, get_queue_database()).filter(pk__in=visible)
@@ -169,18 +161,12 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, job_id: int)
         messages.warning(request, _("The workflow has already finished."))
     elif is_action_confirmed(request):
         _cancel_jobs(request, jobs.filter(cancel_requested_at=None))
-    elif page := render_job_confirmation(
-        job_admin,
-        request,
-        CANCEL,
-        ids,
-        title=_("Cancel workflow"),
-        build_question=lambda count: CANCEL.question % {"number": count, "count": format_number(count)},
-        action="",
-        back_url=job_url,
-    ):
-        return page
-    return HttpResponseRedirect(job_url)
+    else:
+        url = job_admin.with_preserved_filters(request, admin_url("job_change", pk))
+        return render_job_confirmation(
+            job_admin, request, CANCEL, ids, title=_("Cancel workflow"), action="", back_url=url
+        )
+    return None
 
 
 def _cancel_jobs(request: HttpRequest, jobs: JobQuerySet) -> None:
