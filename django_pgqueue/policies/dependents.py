@@ -192,7 +192,8 @@ def _find_steps_to_cancel(finished: Collection[int], using: str) -> dict[int, in
 LOCK_CAUSES = f"{_GIVEN_JOBS} WHERE {_IS_LOST.format('FOR SHARE SKIP LOCKED')}"
 
 # Cancel waiting steps, and record a Failure that names each one's cause. Locks by primary key, and leaves rows that are
-# already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue, and the callback.
+# already locked to StuckWorkflowScanner. Returns the columns of JobEndedByQueue, and the callback. The message omits
+# the cause's task, because a project's admin may show the step and hide its cause.
 CANCEL_STEPS = f"""
     WITH held AS MATERIALIZED (
         SELECT step.* FROM unnest(%(ids)s::bigint[], %(causes)s::bigint[]) AS step (id, cause_id) CROSS JOIN LATERAL (
@@ -201,11 +202,10 @@ CANCEL_STEPS = f"""
     ), why AS (
         INSERT INTO django_pgqueue_failure (job_id, generation, kind, task, worker, exception_class, message, traceback)
         SELECT held.id, j.generation, 'prerequisite', j.task, '', 'django_pgqueue.exceptions.PrerequisiteFailed',
-               'Job ' || cause_id || COALESCE((
-                   SELECT ' (' || n.task || '), a prerequisite of this job, '
-                          || CASE n.state WHEN 'failed' THEN 'has failed.' ELSE 'was cancelled.' END
+               'Job ' || cause_id || ', a prerequisite of this job, ' || COALESCE((
+                   SELECT CASE n.state WHEN 'failed' THEN 'has failed.' ELSE 'was cancelled.' END
                    FROM django_pgqueue_job AS n WHERE n.id = cause_id
-               ), ', a prerequisite of this job, was deleted.'), ''
+               ), 'was deleted.'), ''
         FROM held CROSS JOIN LATERAL (SELECT generation, task FROM django_pgqueue_job WHERE id = held.id OFFSET 0) AS j
     ), ended AS (
         UPDATE django_pgqueue_job AS j SET state = 'cancelled', finished_at = clock_timestamp()

@@ -28,7 +28,7 @@ def test_retrying_failed_job_restores_partly_cancelled_workflow() -> None:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [int(second.id)])
         consumer.fail(lease, ValueError("no"))
     assert states() == ["failed", "blocked", "cancelled"]
-    assert f"Job {second.id} " in Failure.objects.get(kind="prerequisite").message
+    assert f"Job {second.id}, " in Failure.objects.get(kind="prerequisite").message
     assert operations.retry(first)
     assert states() == ["ready", "blocked", "blocked"]
 
