@@ -35,7 +35,7 @@ def test_health_and_explanation_say_that_no_slot_is_free() -> None:
     assert status == 1 and "no slot is free for queue q; 800 jobs wait" in line
     (sentence,) = get_history_summary(blocked)
     assert sentence.startswith(f"blocked: rate limit mail allowed job {ready}")
-    assert sentence.endswith("but no slot is free for queue q")
+    assert sentence.endswith("but no slot is free for its queue")
 
 
 @pytest.mark.parametrize("case", [{"ready_for": -HOUR}, {"rate": 1 / 3600}])
@@ -117,4 +117,4 @@ def test_other_causes_are_not_blamed_on_slots(cause: str) -> None:
         operations.set_queue_concurrency("q", 1)
         add_job(state="running", lease_until=Now() + HOUR, last_attempted_at=Now())
     assert "unused_rate" not in problem_kinds()
-    assert get_history_summary(blocked)[-1].endswith("but queue q cannot start it")
+    assert get_history_summary(blocked)[-1].endswith("but its queue cannot start it")

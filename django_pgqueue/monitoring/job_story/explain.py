@@ -478,20 +478,21 @@ def _describe_late_start(
     )
     if now - ready_since <= max(EXPECTED_START_DELAY, limit.next_token_in or timedelta(0)):
         return None
-    if _is_queue_waiting_for_slots(queue, active_jobs.db):
+    if _is_queue_waiting_for_slots(
+        queue, active_jobs.db
+    ):  # The admin may hide that job, so its queue has no name.
         template = _(
-            "blocked: rate limit {limit} allowed job {job} {time} ago, but no slot is free for queue {queue}"
+            "blocked: rate limit {limit} allowed job {job} {time} ago, but no slot is free for its queue"
         )
     else:
         template = _(
-            "blocked: rate limit {limit} allowed job {job} {time} ago, but queue {queue} cannot start it"
+            "blocked: rate limit {limit} allowed job {job} {time} ago, but its queue cannot start it"
         )
     return build_message(
         template,
         limit=ModelObjectReference(model_name="limitstate", key=limit.key),
         job=ModelObjectReference(model_name="job", key=str(job_id), state=State.READY),
         time=format_duration(now - ready_since),
-        queue=ModelObjectReference(model_name="queue", key=queue),
     )
 
 
