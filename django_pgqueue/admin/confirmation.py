@@ -78,10 +78,9 @@ class MoveJobsForm(forms.Form):
     @cached_property
     def queue_names(self) -> list[str]:
         """The queues to suggest: those in the settings or, if any name is allowed, those in use."""
-        names = get_allowed_queues() or fetch_queue_overviews(using=get_queue_database()).keys() - {
-            ALL_QUEUES
-        }
-        return sorted(names)
+        if (names := get_allowed_queues()) or display.hides_rows("job", "queue"):
+            return sorted(names or ())
+        return sorted(fetch_queue_overviews(using=get_queue_database()).keys() - {ALL_QUEUES})
 
     def clean(self) -> dict[str, Any]:
         """Require a queue or a priority, and validate the queue name as `enqueue()` does."""

@@ -37,8 +37,9 @@ from .tasks import build_top_tasks_context
 
 # Every open browser tab polls this page. Without a timeout, a locked table would tie up web server threads.
 STATEMENT_TIMEOUT = timedelta(seconds=3)
-# The model that a user must be allowed to view to see each kind of problem. Defaults to "job".
+# The model whose rows each kind of problem names. Defaults to "queue".
 MODEL_BY_PROBLEM_KIND = {
+    **dict.fromkeys((health.STALLED_LIMIT, health.PAUSED_LIMIT, health.UNUSED_RATE), "limitstate"),
     health.FAILURES: "failure",
     health.REJECTIONS: "rejection",
     health.DEAD_WORKER: "worker",
@@ -80,6 +81,10 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
     period = CHART_PERIODS.get(request.GET.get("period", ""), CHART_PERIODS["hour"])
     using = get_queue_database(select_page_database(request))
     can_list = {model: display.can_view_all(model) for model in DISPLAYED_MODELS}
+    # The permission to view jobs covers their queues and limits. The alert about rejections names their jobs' queue.
+    can_list["queue"] = can_list["job"] and not display.hides_rows("queue")
+    can_list["limitstate"] = can_list["queue"] and not display.hides_rows("limitstate")
+    can_list["rejection"] = can_list["rejection"] and not display.hides_rows("job", "queue")
     toolbar = {"can_view": can_view, "can_list": can_list, "period": period, "periods": CHART_PERIODS}
     try:
         # This is an atomic block, so a failed query does not break the request's transaction.
@@ -97,14 +102,14 @@ def build_dashboard_context(request: HttpRequest) -> dict[str, Any]:
         "runworker_command": format_command("runworker", using),
         "figures": [
             *(_build_job_summary_cards(data) if can_view["job"] else ()),
-            *([_build_longest_wait_card(data)] if can_list["job"] else ()),
+            *([_build_longest_wait_card(data)] if can_list["queue"] else ()),
             *([_build_rejected_completions_card(data)] if can_view["rejection"] else ()),
             *([_build_worker_count_card(data)] if can_view["worker"] else ()),
         ],
         "problems": [
             alert
             for alert in _build_alerts(data, using)
-            if can_list[MODEL_BY_PROBLEM_KIND.get(alert.problem.kind, "job")]
+            if can_list[MODEL_BY_PROBLEM_KIND.get(alert.problem.kind, "queue")]
         ],
         "charts": build_charts(points, period, until=data.at),
         "queues": [

@@ -332,19 +332,36 @@ def match_visible(model: str, request: HttpRequest | None = None) -> Q:
     """
     if (request := request or _request.get()) is None:
         return Q()
+    answers = [each.has_view_or_change_permission(request) for each in _get_model_admins(model, request)]
+    return (
+        _match_queryset(model, request)
+        if all(answers or [has_view_permission(request, model)])
+        else Q(pk__in=())
+    )
+
+
+def hides_rows(*models: str) -> bool:
+    """Return whether the admin of any of the named models filters its rows, whatever the user's permissions are."""
+    request = _request.get()
+    return request is not None and any(_match_queryset(model, request) for model in models)
+
+
+def _match_queryset(model: str, request: HttpRequest) -> Q:
     alias = get_page_database(request) or next(iter(iter_queue_databases()), "default")
     cache = get_page_state(request).visible_rows
     if (model, alias) not in cache:
-        rows = apps.get_model("django_pgqueue", model)
-        names = request.resolver_match.namespaces if request.resolver_match else ()
-        admins = [s.get_model_admin(rows) for s in all_sites if s.name in names and s.is_registered(rows)]
-        answers = [each.has_view_or_change_permission(request) for each in admins]
-        if not all(answers or [has_view_permission(request, model)]):
-            return cache.setdefault((model, alias), Q(pk__in=()))
         with use_database(alias):  # The menu and the dashboard have not selected one.
-            shown = [each.get_queryset(request) for each in admins]
+            shown = [each.get_queryset(request) for each in _get_model_admins(model, request)]
         cache[model, alias] = Q(*(("pk__in", each.values("pk")) for each in shown if each.query.where))
     return cache[model, alias]
+
+
+def _get_model_admins(model: str, request: HttpRequest) -> list[admin.ModelAdmin[Any]]:
+    rows = apps.get_model("django_pgqueue", model)
+    names = request.resolver_match.namespaces if request.resolver_match else ()
+    return [
+        site.get_model_admin(rows) for site in all_sites if site.name in names and site.is_registered(rows)
+    ]
 
 
 def can_view_all(model: str, request: HttpRequest | None = None) -> bool:

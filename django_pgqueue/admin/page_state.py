@@ -15,7 +15,7 @@ class PageState:
         database: The alias of the database that the page shows, or None if the queue has only one.
         job_list: The `JobChangeList`, once it is loaded. Django does not pass the change list to actions.
         filter_values: The choices of each `RecentValuesFilter`, by parameter name.
-        visible_rows: The results of `display.match_visible()`, by model name and database.
+        visible_rows: The condition of each admin's `get_queryset()`, by model name and database.
     """
 
     database: str | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -11,7 +12,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.widgets import AdminSplitDateTime
-from django.core.exceptions import PermissionDenied
+from django.core.exceptions import EmptyResultSet, PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse
@@ -24,6 +25,7 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
+from ..db.sql import fetch_all
 from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
 from . import display
@@ -125,6 +127,27 @@ def resume_queues(queue_admin: QueueAdmin, request: HttpRequest, queryset: Query
     queue_admin.set_paused(request, request.POST.getlist(ACTION_CHECKBOX_NAME), is_paused=False)
 
 
+# Gives each name a row, so that a queryset's SQL also filters the queues that have none. Takes no locks.
+WITH_ALL_QUEUES = """WITH django_pgqueue_queue AS (
+    SELECT * FROM django_pgqueue_queue RIGHT JOIN unnest(%s::text[]) AS names (name) USING (name))"""
+
+
+def fetch_visible_queues(
+    visible: QuerySet[Any], names: Sequence[str] | None = None
+) -> dict[str, QueueOverview]:
+    """Return the named queues, or else all, that are in use and match the admin's queryset."""
+    using = get_queue_database()
+    overviews = fetch_queue_overviews(names, using=using)
+    queues = {name: each for name, each in overviews.items() if names is None or is_queue_in_use(each)}
+    if not visible.query.where:
+        return queues
+    shown = set()
+    with suppress(EmptyResultSet):
+        sql, params = visible.values("pk").query.get_compiler(using).as_sql()
+        shown = {name for (name,) in fetch_all(f"{WITH_ALL_QUEUES} {sql}", [list(queues), *params], using)}
+    return {name: each for name, each in queues.items() if name in shown}
+
+
 def build_queue(overview: QueueOverview) -> QueueRow:
     """Build an unsaved `Queue` instance that has the attribute `overview`.
 
@@ -205,7 +228,7 @@ class QueueChangeList(BoundedChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Fill the list with every queue and its status, plus the `*` row that stands for all queues."""
-        overviews = fetch_queue_overviews(using=get_queue_database()).values()
+        overviews = fetch_visible_queues(self.root_queryset).values()
         queues = [build_queue(each) for each in sorted(overviews, key=lambda each: each.name != ALL_QUEUES)]
         self.result_list = queues
         self.result_count = self.full_result_count = len(queues)
@@ -244,9 +267,9 @@ class QueueAdmin(StatusPageAdmin):
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> QueueRow | None:
-        """Return the named queue, even if it has no database row, or None if the name is unknown."""
-        overview = fetch_queue_overviews([object_id], using=get_queue_database())[object_id]
-        return build_queue(overview) if is_queue_in_use(overview) else None
+        """Return the named queue, even if it has no database row, or None if it is unknown or hidden."""
+        overview = fetch_visible_queues(self.get_queryset(request), [object_id]).get(object_id)
+        return build_queue(overview) if overview else None
 
     def build_status_page(self, request: HttpRequest, obj: QueueRow) -> StatusPage:
         """Return the queue's state and details, with a button that pauses or resumes it."""
@@ -316,9 +339,9 @@ class QueueAdmin(StatusPageAdmin):
 
     def set_paused(self, request: HttpRequest, names: Sequence[str], *, is_paused: bool) -> None:
         """Pause or resume each queue, showing an error for a name that is invalid or unknown."""
-        queues = fetch_queue_overviews(names, using=get_queue_database())
+        queues = fetch_visible_queues(self.get_queryset(request), names)
         for name in names:
-            if name not in queues or not is_queue_in_use(queues[name]):
+            if name not in queues:
                 text = _("Queue %(name)s is not configured in TASKS and has no jobs. It was not changed.")
                 self.message_user(request, text % {"name": display.truncate(name, 100)}, messages.ERROR)
                 continue

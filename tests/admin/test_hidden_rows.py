@@ -10,15 +10,16 @@ from django.db.models import Model, Q
 from django.test import Client
 from django.utils import timezone
 
-from django_pgqueue import chain, task
+from django_pgqueue import chain, operations, task
 from django_pgqueue.admin import FailureAdmin, JobAdmin
-from django_pgqueue.models import Failure, Job, Rejection, Schedule, Worker
+from django_pgqueue.models import Failure, Job, LimitState, Queue, Rejection, Schedule, Worker
 from django_pgqueue.testing import run_jobs
 from tests.admin.factories import create_failure
 from tests.admin.helpers import get_page_html, get_page_text
-from tests.admin.paths import FAILURES, GROUPS, JOBS
+from tests.admin.paths import FAILURES, GROUPS, JOBS, QUEUES
 from tests.admin.search import search_jobs
 from tests.databases.shards import ALIASES, ROUTERS, build_tasks_setting
+from tests.monitoring.overview import stage_unused_rate
 from tests.support.task_stats import record_attempts
 
 APP = "/admin/django_pgqueue/"
@@ -162,3 +163,88 @@ def test_rows_are_hidden_in_the_selected_database(
     hide(Failure, Q(message="secret"))
     html = read_pages(superuser_client, "/admin/", f"{APP}?database=other", f"{JOBS}?database=other")
     assert "public" in html and "secret" not in html
+
+
+@pytest.mark.django_db(transaction=True)
+def test_cancelled_step_does_not_name_its_hidden_prerequisite(superuser_client: Client, hide: Hide) -> None:
+    hidden, shown = chain(secret_step.s(), prepare.s()).enqueue().ids
+    operations.cancel(hidden)
+    hide(Job, Q(task=secret_step.module_path))
+    failure = Failure.objects.get(job=shown)
+    for url in (JOBS, f"{JOBS}{shown}/change/", FAILURES, f"{FAILURES}{failure.pk}/change/", GROUPS):
+        html = read_pages(superuser_client, url)
+        assert "a prerequisite of this job, was cancelled" in html and "secret" not in html, url
+    assert search_jobs(superuser_client, "secret") == []
+
+
+def test_late_rate_limit_does_not_name_the_queue_of_a_hidden_job(
+    superuser_client: Client, hide: Hide
+) -> None:
+    ready, blocked = stage_unused_rate(blocked=1)
+    Job.objects.filter(pk=ready).update(queue="secret-payroll")
+    hide(Job, Q(queue="secret-payroll"))
+    html = read_pages(superuser_client, f"{JOBS}{blocked}/change/")
+    assert "allowed job" in html and "secret" not in html
+
+
+@pytest.mark.parametrize("has_row", [False, True])
+def test_hidden_queue_is_neither_shown_nor_changed(
+    superuser_client: Client, make_job: MakeJob, hide: Hide, has_row: bool
+) -> None:
+    make_job(queue="secret-payroll")
+    if has_row:
+        Queue.objects.create(name="secret-payroll", concurrency=3)
+    rows = list(Queue.objects.values_list())
+    hide(Queue, Q(name__startswith="secret"))
+    assert "secret" not in read_pages(superuser_client, QUEUES, APP)
+    assert superuser_client.get(f"{QUEUES}secret-payroll/change/").status_code == 302
+    superuser_client.post(f"{QUEUES}secret-payroll/change/", {"is_paused": "on", "concurrency": "1"})
+    superuser_client.post(f"{QUEUES}secret-payroll/pause/")
+    superuser_client.post(QUEUES, {"action": "pause_queues", "_selected_action": "secret-payroll"})
+    assert list(Queue.objects.values_list()) == rows
+
+
+@pytest.mark.django_db(databases=ALIASES)
+@pytest.mark.parametrize(
+    ("hidden", "names"),
+    [
+        (Q(name="*"), ["a", "b"]),
+        (~Q(name__in=["a"]), ["a"]),
+        (Q(concurrency=3), ["*", "a"]),
+        (~Q(pk__in=[]), []),
+    ],
+)
+def test_queue_filter_also_applies_to_queues_without_a_row(
+    superuser_client: Client, settings: Any, hide: Hide, hidden: Q, names: list[str]
+) -> None:
+    settings.TASKS = {"default": {**build_tasks_setting()["default"], "QUEUES": ["a", "b"]}}
+    settings.DATABASE_ROUTERS = ROUTERS
+    Queue.objects.using("other").create(name="b", concurrency=3)
+    hide(Queue, hidden)
+    queues = superuser_client.get(f"{QUEUES}?database=other").context["cl"].result_list
+    assert [queue.name for queue in queues] == names
+    superuser_client.post(f"{QUEUES}a/pause/?database=other")
+    assert Queue.objects.using("other").filter(name="a").exists() == ("a" in names)
+
+
+@pytest.mark.parametrize("model", [Job, Queue])
+def test_alerts_and_the_move_form_do_not_name_a_hidden_queue(
+    make_staff_client: Callable[..., Client], make_job: MakeJob, hide: Hide, settings: Any, model: type[Model]
+) -> None:
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
+    client, move = make_staff_client("view_job", "move_job", "view_rejection"), f"{JOBS}{make_job().pk}/move/"
+    make_job(queue="secret-payroll", run_after=timezone.now() - timedelta(days=1))
+    record_attempts("t", [1], seconds=1, queue="secret-payroll", rejected=1)
+    assert "Queue secret-payroll: 1 attempt lost" in get_page_text(client.get(APP))
+    assert "secret" in client.post(move).text
+    hide(model, Q(queue="secret-payroll") if model is Job else Q(name="secret-payroll"))
+    assert "secret" not in read_pages(client, APP)
+    assert "secret" not in client.post(move).text
+
+
+def test_alert_does_not_name_a_hidden_limit(superuser_client: Client, hide: Hide) -> None:
+    stage_unused_rate()
+    assert "Rate limit mail" in get_page_text(superuser_client.get(APP))
+    hide(LimitState, Q(key="mail"))
+    html = read_pages(superuser_client, APP)
+    assert "Rate limit mail" not in html and 'data-key="queues"' in html
