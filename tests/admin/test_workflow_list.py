@@ -5,6 +5,7 @@ from html import unescape
 from typing import Any
 
 import pytest
+from django.apps import apps
 from django.contrib import admin
 from django.test import Client
 
@@ -226,3 +227,4 @@ def test_admin_index_leads_to_the_page(make_staff_client: Staff) -> None:
     assert f'href="{entry}">Workflows<' in client.get("/admin/").text
     assert client.get(entry)["Location"] == WORKFLOWS
     assert entry not in make_staff_client("view_worker").get("/admin/").text
+    assert "WorkflowList" not in {model.__name__ for model in apps.get_models()}  # It would need a migration.
