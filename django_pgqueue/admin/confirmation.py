@@ -79,7 +79,7 @@ class MoveJobsForm(forms.Form):
     def queue_names(self) -> list[str]:
         """The queues to suggest: those in the settings or, if any name is allowed, those in use."""
         if (names := get_allowed_queues()) or display.hides_rows("job", "queue"):
-            return sorted(names or ())
+            return sorted(names)
         return sorted(fetch_queue_overviews(using=get_queue_database()).keys() - {ALL_QUEUES})
 
     def clean(self) -> dict[str, Any]:

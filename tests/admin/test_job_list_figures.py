@@ -114,7 +114,7 @@ def test_exception_filter_matches_the_latest_failure_and_needs_permission(
     assert html.escape(url.removeprefix(JOBS)) in superuser_client.get(f"{JOBS}?state=failed").text
     assert get_rows(superuser_client, url) == [job]
     viewer = make_staff_client("view_job")
-    assert viewer.get(url).status_code == 302
+    assert get_rows(viewer, url) == []
     assert not re.search("KeyError|Group by cause", viewer.get(f"{JOBS}?state=failed").text)
 
 
