@@ -114,7 +114,7 @@ def test_links_on_custom_admin_site_stay_within_that_site(
     urls = crawl(superuser_client, f"{SECOND_SITE_URL}django_pgqueue/")
     assert [each for each in urls if not each.startswith((SECOND_SITE_URL, "/static/"))] == []
     assert get_linked_models(urls) == {model._meta.model_name for model in ALL_MODELS}
-    assert f"{SECOND_SITE_URL}django_pgqueue/schedule/preview/" in urls
+    assert f"{SECOND_SITE_URL}django_pgqueue/schedule/preview/?schedule={Schedule.objects.get().pk}" in urls
     assert SECOND_SITE_URL not in superuser_client.get("/admin/django_pgqueue/failure/").content.decode()
 
 
