@@ -20,7 +20,7 @@ LOST_RESULT_REASON = (
     " `context.complete(result=…)`."
 )
 
-_IS_OPEN = f"{LACKS_RESULT} AND result_pending_until > 'epoch'"
+IS_RESULT_OPEN = f"{LACKS_RESULT} AND result_pending_until > 'epoch'"
 # Replaces the placeholder of each job that the given claim has finished. If the new text is a placeholder too, the job
 # stays pending for `duration`. Without one, its result is lost: no renewal that is under way can revive 'epoch', and no
 # mocked clock precedes it. Locks in ID order. {wait} is as in SAVE_OUTCOMES. Index: primary key, and the update is HOT.
@@ -41,7 +41,7 @@ SAVE_LATE_RESULTS = f"""
                                         THEN COALESCE(clock_timestamp() + e.duration, 'epoch') END
         FROM late AS e
         WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND e.id = j.id AND e.generation = j.generation
-          AND ({_IS_OPEN}) IS TRUE
+          AND ({IS_RESULT_OPEN}) IS TRUE
     )
     SELECT * FROM held
 """
