@@ -18,6 +18,8 @@ from ..db.sql import OWN_STATEMENT
 from ..log import log_extra, logger
 from ..models import Event, Job, Rejection
 from ..models.prerequisite import RETURNED_BY_POSITION
+from ..models.querysets import UNDONE_WORKFLOW_SQL
+from ..monitoring.job_story.workflows import LOST_STEPS
 from ..policies.dependents import find_waiting_later_steps, unblock_or_cancel_dependents_on_commit
 from ..policies.run_anyway import bypass_deleted_steps
 from ..policies.workflows import MAX_DEPENDENCIES
@@ -31,8 +33,13 @@ JOB_RUNNING = build_job_unchanged_result(
     gettext_noop("the job is running: cancel it, and delete it after it has finished"), State.RUNNING
 )
 
-_DELETABLE = """j.state IN ('done', 'failed', 'cancelled')
-    OR j.state <> 'running' AND j.id <> ALL (%(finished_ids)s::bigint[])"""
+_IS_ON_FAILURE_STEP = f"j.has_dependents AND {UNDONE_WORKFLOW_SQL.format('j')} IS NOT NULL"
+# Only an on_failure step links its returned steps to the workflow that they undo. Uses pgqueue_job_workflow.
+_IS_UNDOING = f"""CASE WHEN {_IS_ON_FAILURE_STEP} THEN EXISTS (
+    SELECT FROM django_pgqueue_job WHERE workflow_id = j.id AND finished_at IS NULL
+        AND (state = 'running' OR id <> ALL (%(ids)s::bigint[])) OFFSET 0) ELSE false END"""
+_DELETABLE = f"""j.state IN ('done', 'failed', 'cancelled') AND NOT {_IS_UNDOING}
+    OR j.state IN ('scheduled', 'blocked', 'ready') AND j.id <> ALL (%(finished_ids)s::bigint[])"""
 LOCK_DELETABLE = f"WITH held AS {LOCK_JOBS.format(may=_DELETABLE)} SELECT id FROM held"
 
 
@@ -47,6 +54,7 @@ class DeleteOperation(RemovalOperation):
     statement: str = LOCK_DELETABLE
     states: tuple[State, ...] = (*WAITING_STATES, *FINISHED_STATES)
     reaches_settling: bool = True
+    details_sql = _IS_UNDOING
     keep_history: bool = False
     on_delete: Callable[[list[Job]], object] = lambda jobs: None
 
@@ -56,7 +64,7 @@ class DeleteOperation(RemovalOperation):
         """Delete the jobs that no foreign key protects, and cancel the steps that need them."""
         finished_ids = [job.id for job in jobs if job.was_finished]
         ids = [pk for (pk,) in self.execute(self.statement, jobs, using, wait, finished_ids=finished_ids)]
-        columns = ("task", "has_dependents", "awaits_prerequisites")
+        columns = ("task", "state", "workflow_id", "has_dependents", "awaits_prerequisites")
         rows = list(Job.objects.using(using).filter(pk__in=ids).order_by("pk").only(*columns))
         results = dict.fromkeys(ids, DELETED)
         process_batch_isolating_errors(
@@ -82,14 +90,19 @@ class DeleteOperation(RemovalOperation):
         bypass_deleted_steps(skipped_ids, limit=MAX_DEPENDENCIES, using=using)
         with connections[using].cursor() as cursor:
             cursor.execute(DELETE_DEPENDENCIES, {"ids": ids, "awaited_ids": awaited_ids})
+            if workflow_ids := {job.workflow_id for job in deleted if job.state != State.DONE} - {None}:
+                cursor.execute(RECORD_LOST_STEPS, {"ids": list(workflow_ids), "refusal": LOST_STEPS})
         if not self.keep_history:
             for records in (Event, Rejection):
                 records.objects.using(using).filter(job_id__in=ids).delete()
 
     def explain_refusal(self, job: JobFacts) -> OperationResult | None:
-        """Refuse a job that has been retried, or is running."""
+        """Refuse a job that has been retried, is running, or whose returned steps are still undoing a workflow."""
         if job.was_finished and job.state not in FINISHED_STATES:
             message = gettext_noop("the job has been retried since it was selected")
+            return build_job_unchanged_result(message, job.state)
+        if job.details[0]:
+            message = gettext_noop("the steps that the job has returned are still undoing a workflow")
             return build_job_unchanged_result(message, job.state)
         return JOB_RUNNING if job.state == State.RUNNING else None
 
@@ -101,6 +114,12 @@ DELETE_DEPENDENCIES = f"""
     WHERE (job_id = ANY (%(ids)s::bigint[]) OR depends_on_id = ANY (%(awaited_ids)s::bigint[]))
       AND CASE WHEN position <> {RETURNED_BY_POSITION} THEN job_id = ANY (%(ids)s::bigint[])
                ELSE NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id IN (p.job_id, p.depends_on_id)) END
+"""
+
+# Locks the on_failure steps among the workflows' first jobs, found by primary key.
+RECORD_LOST_STEPS = f"""
+    UPDATE django_pgqueue_job AS j SET payload = payload || jsonb_build_object('retry_refusal', %(refusal)s::text)
+    WHERE id = ANY (%(ids)s::bigint[]) AND {_IS_ON_FAILURE_STEP}
 """
 
 # SET CONSTRAINTS cannot name a constraint in a schema that the user may not use.

@@ -248,3 +248,14 @@ def test_alert_does_not_name_a_hidden_limit(superuser_client: Client, hide: Hide
     hide(LimitState, Q(key="mail"))
     html = read_pages(superuser_client, APP)
     assert "Rate limit mail" not in html and 'data-key="queues"' in html
+
+
+@pytest.mark.parametrize("graph_size", [1, 100], ids=["by task", "by stage"])
+def test_workflow_names_its_visible_steps(
+    superuser_client: Client, hide: Hide, monkeypatch: pytest.MonkeyPatch, graph_size: int
+) -> None:
+    monkeypatch.setattr("django_pgqueue.monitoring.job_story.workflows.MAX_GRAPH_SIZE", graph_size)
+    first, _hidden = chain(prepare.s(), secret_step.s()).enqueue().ids
+    hide(Job, Q(task=secret_step.module_path))
+    html = read_pages(superuser_client, f"{JOBS}{first}/change/")
+    assert "<strong>prepare</strong>" in html and "secret" not in html

@@ -39,6 +39,12 @@ def release_in_steps(ok: bool = True, queue: str = "default") -> Any:
     return chain(release.s(), release.using(queue_name=queue).s(ok))
 
 
+@task
+def release_later(in_parallel: bool) -> Any:
+    waiting = release.using(queue_name="reports").s()
+    return chain(release.s(), (group if in_parallel else chain)(waiting, release.s()))
+
+
 def enqueue_order(ok: bool = True, *, can_undo: bool = True) -> Any:
     return chain(reserve.s(), reserve.s(ok)).enqueue(on_failure=release.s(can_undo))
 
@@ -228,3 +234,50 @@ def test_admin_index_leads_to_the_page(make_staff_client: Staff) -> None:
     assert client.get(entry)["Location"] == WORKFLOWS
     assert entry not in make_staff_client("view_worker").get("/admin/").text
     assert "WorkflowList" not in {model.__name__ for model in apps.get_models()}  # It would need a migration.
+
+
+def test_failed_compensation_leads_to_the_step_to_retry(superuser_client: Client) -> None:
+    pk = chain(reserve.s(), reserve.s(False)).enqueue(on_failure=release_in_steps.s(False)).workflow_id
+    run_all()
+    step = Job.objects.get(task=release.module_path, state="failed")
+    url = f"{JOBS}{step.pk}/change/"
+    assert url in superuser_client.get(WORKFLOWS, {"q": pk}).text
+    page = superuser_client.get(url)
+    assert f"part of undoing workflow #{pk}" in get_page_text(page) and f"{step.pk}/retry/" in page.text
+    text = get_page_text(superuser_client.get(f"{JOBS}{step.workflow_id}/change/"))
+    assert "Retry those steps instead." in text and "new workflow" not in text
+
+
+def start_waiting_compensation(*, in_parallel: bool = False) -> tuple[int, int]:
+    """Return the IDs of the failed workflow and of its on_failure step."""
+    operations.pause_queue("reports")
+    pk = chain(reserve.s(), reserve.s(False)).enqueue(on_failure=release_later.s(in_parallel)).workflow_id
+    run_all()
+    return pk, Job.objects.filter(task=release_later.module_path).latest("pk").pk
+
+
+@pytest.mark.parametrize("in_parallel", [False, True])
+def test_compensation_that_has_lost_a_step_is_not_done(superuser_client: Client, in_parallel: bool) -> None:
+    pk, head = start_waiting_compensation(in_parallel=in_parallel)
+    assert operations.delete(Job.objects.get(queue="reports"))
+    operations.delete(Job.objects.filter(state="cancelled"))
+    assert read_rows(superuser_client)[pk][2] == "deleted"
+    assert "not fully undone" in get_page_text(superuser_client.get(f"{JOBS}{head}/change/"))
+
+
+def test_compensation_is_done_after_a_done_step_is_deleted(superuser_client: Client) -> None:
+    pk, head = start_waiting_compensation()
+    operations.resume_queue("reports")
+    run_all()
+    assert operations.delete(Job.objects.get(queue="reports"))
+    assert read_rows(superuser_client)[pk][2] == "done"
+    assert operations.delete(head)
+
+
+def test_on_failure_step_is_deleted_only_with_its_unfinished_steps(superuser_client: Client) -> None:
+    pk, head = start_waiting_compensation()
+    page = superuser_client.get(f"{JOBS}{head}/delete/", follow=True)
+    assert "still undoing a workflow" in get_page_text(page) and not operations.delete(head)
+    assert pk in read_rows(superuser_client, "?state=unfinished")
+    operations.delete(Job.objects.all())
+    assert not Job.objects.exists()

@@ -91,7 +91,8 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
     )
     titles = {"payload": _("Arguments"), "result": _("Result"), "headers": _("Headers")}
     is_in_workflow = (row.has_needs or job.has_dependents) and row.retry_refusal != PRUNED_REFUSAL
-    workflow = get_workflow_progress(job.pk, using=using) if is_in_workflow else None
+    visible = display.match_visible("job")
+    workflow = get_workflow_progress(job.pk, visible=visible, using=using) if is_in_workflow else None
     return {
         "state_badge": display.state(job),
         "state_summary": history.state_summary,
@@ -117,7 +118,7 @@ def build_job_page_context(job: JobRow, *, redact: Callable[[Any], Any]) -> dict
         "chart": build_timeline_chart(history),
         "timeline": history.entries,
         "can_view_claim_times": all(map(display.can_view_all, ("failure", "rejection"))),
-        "can_name_other_jobs": display.can_view_all("job"),
+        "can_name_other_jobs": not visible,
         "is_long": len(history.entries) > MAX_EXPANDED_ENTRIES,
         "is_truncated": bool(history.has_more),
         "record_links": [

@@ -105,13 +105,13 @@ def _render_state_badges(workflow_id: int, counts: Counter[str], *, is_partial: 
 
 
 def _render_compensation(step: Compensation | None) -> str:
-    """Render the state of an `on_failure` step as a link to its job, or else to the settling job."""
+    """Render the state of an `on_failure` step as a link to a job in that state, or else to the settling job."""
     if step is None:
         return ""
     label = dict(State.choices + CompensationState.choices)[step.state]
     variant = State.FAILED if step.state == CompensationState.STOPPED else step.state
     return render_link(
-        admin_url("job_change", step.job_id), label, css_class=f"pgqueue-badge pgqueue-{variant}"
+        admin_url("job_change", step.example_id), label, css_class=f"pgqueue-badge pgqueue-{variant}"
     )
 
 
@@ -119,10 +119,12 @@ def build_workflow_context(history: JobHistory) -> dict[str, Any]:
     """Return the template context about the workflow that a job belongs to or compensates for."""
     using, counts = get_queue_database(), history.workflow_counts
     context: dict[str, Any] = {}
-    if history.parent and (undone_id := workflows.find_undone_workflow(history.job_id, using)):
-        context["undone_workflow"] = render_link(
-            admin_url("job_changelist", workflow=undone_id), f"#{undone_id}"
-        )
+    # An on_failure step is the first job of the steps that it returns.
+    first_id = history.workflow_id or history.job_id
+    may_undo = history.parent or (history.workflow_id and history.shown_state == State.FAILED)
+    if may_undo and (undone_id := workflows.find_undone_workflow(first_id, using)):
+        name = "undone_workflow" if first_id == history.job_id else "partly_undone_workflow"
+        context[name] = render_link(admin_url("job_changelist", workflow=undone_id), f"#{undone_id}")
     if not (history.workflow_id and counts):
         return context
     step = workflows.find_compensation(history.workflow_id, using)

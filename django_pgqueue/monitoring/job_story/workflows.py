@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from django.db.models import BigIntegerField, Count, Min, Q, TextChoices, TextField
 from django.db.models.expressions import RawSQL
-from django.utils.translation import gettext_lazy, ngettext_lazy
+from django.utils.translation import gettext_lazy, gettext_noop, ngettext_lazy
 
 from ...constants import (
     FINISHED_STATES,
@@ -51,7 +51,7 @@ def count_workflow_jobs(workflow_id: int, using: str) -> Counter[str]:
 
 
 class CompensationState(TextChoices):
-    """The states of an `on_failure` step that has no job."""
+    """The states of an `on_failure` step that has no job, or has lost some of its returned steps."""
 
     PENDING = "pending", gettext_lazy("pending")
     UNNEEDED = "unneeded", gettext_lazy("not needed")
@@ -62,14 +62,17 @@ class CompensationState(TextChoices):
 class Compensation(NamedTuple):
     """A workflow's `on_failure` step, whose state includes the steps that it has returned.
 
-    Without a job, it has a `CompensationState` and the settling job's ID.
+    Without a job, it has a `CompensationState` and the settling job's ID. `example_id` is a job that has the state.
     """
 
     job_id: int
     state: str
     task: str
+    example_id: int
 
 
+# The retry refusal of an `on_failure` step, which is the only record that one of its returned steps will never succeed.
+LOST_STEPS = gettext_noop("A step that the job returned was deleted, so the workflow was not fully undone.")
 # A compensation has the first of these states that any of its jobs has.
 _STATE_PRECEDENCE = ("failed", "running", "ready", "scheduled", "blocked", "cancelled", "done")
 # The task of a settling job's step. The argument is JSON text, which may not be valid as jsonb.
@@ -86,20 +89,23 @@ def find_compensations(condition: Q, using: str) -> dict[int, Compensation]:
     if parents := [match_indexed_header(PARENT_JOB_HEADER, pk) for _, pk, *_, refusal in rows if refusal]:
         children = jobs.filter(Q(*parents, _connector=Q.OR))
         # The oldest child is the step, because the step can pass its headers on to other jobs.
-        columns = children.values_list("pk", "task", f"headers__{PARENT_JOB_HEADER}")
-        oldest = {pk: (task, parent) for pk, task, parent in sorted(columns, reverse=True)}
+        columns = children.values_list(
+            "pk", "task", f"headers__{PARENT_JOB_HEADER}", "payload__retry_refusal"
+        )
+        oldest = {pk: rest for pk, *rest in sorted(columns, reverse=True)}
         counts = fetch_all(SUMMARIZE_WORKFLOWS, {"ids": list(oldest), "most": None}, using)
-        found = {(pk, state) for pk, state, _count, _job_id in counts}
-        for pk, (task, parent) in oldest.items():
+        found = {(pk, state): job_id for pk, state, _count, job_id in counts}
+        for pk, (task, parent, refusal) in oldest.items():
             if state := next((each for each in _STATE_PRECEDENCE if (pk, each) in found), None):
-                steps[parent] = Compensation(pk, state, task)
+                shown = CompensationState.DELETED if state == State.DONE and refusal == LOST_STEPS else state
+                steps[parent] = Compensation(pk, shown, task, found[pk, state])
     result = {}
     for workflow_id, pk, state, task, refusal in rows:
         if state == State.DONE:
             shown = CompensationState.DELETED if refusal else CompensationState.UNNEEDED
         else:
             shown = CompensationState.PENDING if state in UNFINISHED_STATES else CompensationState.STOPPED
-        result[workflow_id] = steps.get(pk) or Compensation(pk, shown, task or "")
+        result[workflow_id] = steps.get(pk) or Compensation(pk, shown, task or "", pk)
     return result
 
 
@@ -266,12 +272,12 @@ class StageProgress:
         return self.total - self.counts.total()
 
     def add_jobs(self, task: str | None, state: str | None, count: int, example_id: int) -> None:
-        """Count jobs of one task and state. Deleted jobs have neither."""
+        """Count jobs of one task and state. Deleted jobs have neither, and the task of hidden jobs is empty."""
         self.total += count
         if task is not None and state is not None:
             self.counts[state] += count
             self.example_job_ids.setdefault(state, example_id)
-            if (name := task.rpartition(".")[2]) not in self.tasks:
+            if task and (name := task.rpartition(".")[2]) not in self.tasks:
                 self.tasks.append(name)
 
 
@@ -333,7 +339,7 @@ def _assign_stages(needs: dict[int, list[int]], deleted: set[int]) -> dict[int, 
     return stages
 
 
-def _count_jobs_by_stage(job_id: int, using: str) -> list[StageProgress] | None:
+def _count_jobs_by_stage(job_id: int, visible: Q | None, using: str) -> list[StageProgress] | None:
     """Return the stages of the jobs that are connected with a job, or None if there are too many."""
     rows = fetch_all(CONNECTED_JOBS, {"job_id": job_id, "most": MAX_GRAPH_SIZE}, using)
     if not rows:
@@ -342,31 +348,34 @@ def _count_jobs_by_stage(job_id: int, using: str) -> list[StageProgress] | None:
         {pk: needs for pk, needs, _, _ in rows}, {pk for pk, _, task, _ in rows if task is None}
     )
     stages: dict[int, StageProgress] = defaultdict(StageProgress)
+    jobs = Job.objects.using(using).filter(pk__in=select_ids(numbers))
+    hidden = set(jobs.exclude(visible).values_list("pk", flat=True)) if visible else ()
     for pk, _, task, state in rows:
         if task != SETTLE_TASK:
-            stages[numbers[pk]].add_jobs(task, state, 1, pk)
+            stages[numbers[pk]].add_jobs("" if pk in hidden else task, state, 1, pk)
             stages[numbers[pk]].is_current |= pk == job_id
     return [stages[number] for number in sorted(stages)]
 
 
-def _count_jobs_by_task(job_id: int, using: str) -> list[StageProgress]:
+def _count_jobs_by_task(job_id: int, visible: Q | None, using: str) -> list[StageProgress]:
     """Return a stage for each task of a job's workflow, in the order of their first jobs."""
     job = Job.objects.using(using).filter(pk=job_id).values_list("task", "workflow_id")
     own_task, workflow_id = job.first() or (None, None)
     groups = select_workflow_jobs(workflow_id or job_id, using).values_list("task", STATE_FOR_WAITERS)
     stages: dict[str, StageProgress] = {}
-    for task, state, count, first_id in groups.annotate(Count("pk"), first_id=Min("pk")).order_by("first_id"):
+    groups = groups.annotate(Count("pk"), shown=Count("pk", filter=visible or None), first_id=Min("pk"))
+    for task, state, count, shown, first_id in groups.order_by("first_id"):
         stage = stages.setdefault(task, StageProgress(is_current=task == own_task))
-        stage.add_jobs(task, state, count, first_id)
+        stage.add_jobs(task if shown else "", state, count, first_id)
     return list(stages.values())
 
 
-def get_workflow_progress(job_id: int, *, using: str) -> WorkflowProgress:
-    """Return the stages of a job's workflow. A job without dependencies has no stages."""
-    stages = _count_jobs_by_stage(job_id, using)
+def get_workflow_progress(job_id: int, *, visible: Q | None = None, using: str) -> WorkflowProgress:
+    """Return the stages of a job's workflow, naming only `visible` jobs. A job without dependencies has no stages."""
+    stages = _count_jobs_by_stage(job_id, visible, using)
     is_by_task = stages is None
     if stages is None:
-        stages = _count_jobs_by_task(job_id, using)
+        stages = _count_jobs_by_task(job_id, visible, using)
     if sum(stage.total for stage in stages) <= 1:
         stages = []
     # The settling job is in no stage, and follows them all.
