@@ -35,7 +35,7 @@ from .status_page import StatusPage, StatusPageAdmin, render_details
 lazy from ..monitoring.job_story.history import format_timestamp
 lazy from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
 lazy from ..monitoring.queue_health import QueueHealth, QueueOverview
-lazy from ..monitoring.queues import QueueStatus, format_job_count
+lazy from ..monitoring.queues import QueueStatus, format_job_count, queue_status
 lazy from ..operations.queues import resume_queue, save_queue_pause, set_queue_concurrency
 
 if TYPE_CHECKING:
@@ -345,8 +345,8 @@ class QueueAdmin(StatusPageAdmin):
                 text = _("Queue %(name)s is not configured in TASKS and has no jobs. It was not changed.")
                 self.message_user(request, text % {"name": display.truncate(name, 100)}, messages.ERROR)
                 continue
-            try:
-                self.change_pause(request, queues[name].status, is_paused=is_paused)
+            try:  # The status is read again, because an earlier name may have been "*".
+                self.change_pause(request, queue_status([name])[0], is_paused=is_paused)
             except ValueError as error:
                 self.message_user(request, str(error), messages.ERROR)
 

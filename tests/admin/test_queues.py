@@ -220,3 +220,9 @@ def test_buttons_of_all_queues_submit_their_form(superuser_client: Client) -> No
         data = get_form_data(superuser_client.get(f"{QUEUES}*/change/"))
         assert superuser_client.post(f"{QUEUES}*/{button}/", data).status_code == 302
         assert is_paused("default") is expected
+
+
+def test_resuming_all_queues_with_another_does_not_mention_the_ended_pause(superuser_client: Client) -> None:
+    operations.pause_queue("*")
+    page = post_action(superuser_client, "resume_queues", "*", "default")
+    assert get_messages(page) == ["Resumed: all queues.", "Not paused: default."]
