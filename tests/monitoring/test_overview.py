@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 from django_pgqueue import operations
 from django_pgqueue.db.connections import atomic_with_statement_timeout, atomic_without_jit
 from django_pgqueue.db.sql import fetch_all
-from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule
+from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import workers
 from django_pgqueue.monitoring.health import Severity
 from django_pgqueue.monitoring.overview import fetch_recently_reclaimed_jobs
@@ -113,8 +113,14 @@ def test_each_reported_problem_says_what_is_affected_and_what_to_do() -> None:
     assert all(problem.hint and problem.subject for problem in found.problems)
 
 
-@pytest.mark.parametrize(("ages", "expected"), [([0], 60), ([0, 2], 60), ([0, 20], 12), ([0, 600], 60)])
-def test_throughput_counts_only_the_time_since_the_start(ages: list[int], expected: int) -> None:
+@pytest.mark.parametrize(
+    ("ages", "uptime", "expected"),
+    [([0], 0, 60), ([0, 2], 0, 60), ([0, 20], 20, 12), ([0, 20], 0, 60), ([0, 20], 2, 30), ([0, 600], 0, 60)],
+)
+def test_throughput_counts_only_the_time_since_the_start(ages: list[int], uptime: int, expected: int) -> None:
+    fields = {"host": "h", "pid": 1, "concurrency": 1}
+    Worker.objects.create(id="alive", started_at=Now() - uptime * MINUTE, **fields)
+    Worker.objects.create(id="dead", started_at=Now() - 60 * MINUTE, seen_at=Now() - 20 * MINUTE, **fields)
     for ago in ages:
         JobStats.objects.create(
             minute=Now() - ago * MINUTE, queue="q", task="t", done=60, wait_histogram=[], run_histogram=[]
@@ -123,6 +129,7 @@ def test_throughput_counts_only_the_time_since_the_start(ages: list[int], expect
 
 
 def test_throughput_is_reported_for_last_hour_and_last_five_minutes() -> None:
+    Worker.objects.create(id="w", host="h", pid=1, concurrency=1, started_at=Now() - 70 * MINUTE)
     waits = [0] * BUCKET_COUNT
     waits[get_histogram_bucket_index(2.0)] = 60
     for ago in (0, 30, 70):
