@@ -200,3 +200,14 @@ def test_only_the_newest_steps_are_listed(show) -> None:
         assert text.count("Saved a step") == 50 and "step-199" in text and "steps are not shown" in text
     Job.objects.update(task=EMAIL_TASK)
     assert not any("Saved a step" in text for text in show(job_id))
+
+
+def test_cancelled_job_needs_a_retry_after_its_answer(show) -> None:
+    job_id = start()
+    assert not any("Then retry" in text for text in show(job_id))
+    operations.cancel(job_id)
+    assert all("send_answer('quote-7', value). Then retry the job." in text for text in show(job_id))
+    send_answer("quote-7")
+    operations.retry(job_id)
+    run_jobs()
+    assert Answer.objects.filter(key="otp-7").exists()

@@ -11,7 +11,7 @@ from django.db.models import QuerySet
 from django.db.models.functions import Left
 from django.utils.translation import gettext as _
 
-from ...constants import EMAIL_REPORT_TASK, EMAIL_TASK, State
+from ...constants import EMAIL_REPORT_TASK, EMAIL_TASK, FINISHED_STATES, State
 from ...db.routing import iter_queue_databases
 from ...jobs.answers import RESCUE_ADVICE
 from ...models import Answer, Effect, Job
@@ -77,7 +77,7 @@ def describe_missing_answers(
     can_rescue = job.state == State.FAILED and failure and RESCUE_ADVICE in failure.traceback_end
     has_choice = len(iter_queue_databases()) > 1
     option, selection = (f", using={using!r}", f".using({using!r})") if has_choice else ("", "")
-    for answer in answers if job.state != State.DONE else ():
+    for answer in answers if job.state != State.DONE and not job.retry_refusal else ():
         if answer.sent_at is None and (answer.deadline or can_rescue):
             start = len(answer.key) - len(remove_schema_from_key(answer.key))
             key, schema = repr(answer.key[start:]), answer.key[:start][1:-2]
@@ -88,6 +88,8 @@ def describe_missing_answers(
                 if schema
                 else _("To answer, call {call}.")
             )
+            if job.state in FINISHED_STATES:
+                text += " " + _("Then retry the job.")
             yield build_message(text, call=f"send_answer({key}, value{option})", schema=schema)
 
 
