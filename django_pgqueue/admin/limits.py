@@ -38,6 +38,7 @@ lazy from ..monitoring.stalls import fetch_stalled_limits
 lazy from ..operations.limits import resume_limit, save_limit_overrides
 lazy from ..parsing import parse_rate
 lazy from ..redaction import REDACTED
+lazy from ..tasks.arguments import may_produce_key
 lazy from ..tasks.limits import find_declared_rules, get_default_rate_limit_burst, list_declared_keys
 lazy from ..tasks.registry import discover_tasks
 
@@ -398,6 +399,7 @@ class LimitAdmin(StatusPageAdmin):
         discover_tasks()
         term = request.GET.get("q", "").strip()
         declared = {"…".join(texts): len(texts) == 1 for texts in list_declared_keys()}
+        declared |= dict.fromkeys(filter(_may_add_key, _complete_key(term)), True)
         keys = {term: True} if _may_add_key(term) else {}
         keys |= {key: is_constant for key, is_constant in declared.items() if _has_words(key, term)}
         stored = set(self.get_queryset(request).filter(pk__in=keys).values_list("pk", flat=True))
@@ -488,6 +490,14 @@ class LimitAdmin(StatusPageAdmin):
 
 def _may_add_key(key: str) -> bool:
     return 0 < len(key) <= MAX_LIMIT_KEY and REDACTED not in key and "\x00" not in key
+
+
+def _complete_key(term: str) -> list[str]:
+    """Return the declared keys that consist of a task's path or a prefix, a colon and the search term."""
+    starts = {texts: texts[0].partition(":")[0] + ":" for texts in list_declared_keys() if ":" in texts[0]}
+    if not term or term.startswith(tuple(starts.values())):
+        return []
+    return [start + term for texts, start in starts.items() if may_produce_key(texts, start + term)]
 
 
 def _has_words(key: str, search_term: str) -> bool:

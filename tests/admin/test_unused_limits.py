@@ -99,3 +99,12 @@ def test_permission_and_queryset_apply(
     )
     assert superuser_client.post(url, data).url == "/admin/" and url not in superuser_client.get(LIMITS).text
     assert not LimitState.objects.exists()
+
+
+def test_search_completes_a_key_with_the_path_of_its_task(superuser_client: Client) -> None:
+    key = f"{sync.module_path}:tenant-77"
+    for term, count in (("tenant-77", 1), (key, 1), ("other-77", 0)):
+        html = superuser_client.get(LIMITS, {"q": term}).text
+        assert html.count(f'href="{LIMITS}{quote(sync.module_path)}') == html.count(get_url(key)) == count, (
+            term
+        )
