@@ -234,7 +234,8 @@ class WorkerAdmin(StatusPageAdmin):
         """Show the worker's page, or the list if the worker has exited, which removes its row."""
         if self.get_object(request, unquote(object_id)) or not self.has_view_permission(request):
             return super().change_view(request, object_id, *args, **kwargs)
-        self.message_user(request, _("Worker %(id)s has exited.") % {"id": unquote(object_id)[:200]})
+        text = _("Worker %(id)s was not found. A worker leaves this list when it has exited.")
+        self.message_user(request, text % {"id": unquote(object_id)[:200]})
         return self.redirect_to_list(request)
 
     def get_urls(self) -> list[URLPattern]:

@@ -207,7 +207,7 @@ def test_page_of_an_exited_worker_leads_to_the_list(
     superuser_client: Client, make_staff_client: Staff
 ) -> None:
     page = superuser_client.get(f"{WORKERS}box_3A1/change/", follow=True)
-    assert page.redirect_chain == [(WORKERS, 302)] and "Worker box:1 has exited." in page.text
+    assert page.redirect_chain == [(WORKERS, 302)] and "Worker box:1 was not found." in page.text
     assert make_staff_client("view_job").get(f"{WORKERS}box_3A1/change/").status_code == 403
 
 

@@ -46,7 +46,8 @@ def test_admin_counts_later_steps(superuser_client: Client, action: str, verb: s
     page = superuser_client.post(url, {"action": action, "select_across": "1", "_selected_action": "1"})
     assert f"This also {verb} 6 later steps." in get_page_text(page)
     jobs, steps = get_messages(superuser_client.post(url, get_form_data(page), follow=True))
-    assert jobs.startswith("3 jobs") and steps == f"This also {verb} 6 later steps."
+    past = {"cancels": "cancelled", "retries": "retried"}[verb]
+    assert jobs.startswith("3 jobs") and steps == f"Also {past} 6 later steps."
     assert Job.objects.filter(task=later.module_path, state=state).count() == 6
 
 
