@@ -9,7 +9,8 @@ from ..conf import are_schedules_enabled
 from ..db.sql import fetch_all
 from ..jobs.claim import READY_QUEUES
 from ..models.querysets import IS_HELD_SQL
-from ..policies.limits import BLOCKED_JOB_KEY, BLOCKED_KEYS, LIMIT_CAPACITY
+from ..policies.limit_scans import BLOCKED_KEYS
+from ..policies.limits import BLOCKED_JOB_KEY, LIMIT_CAPACITY
 from ..policies.prerequisites import ADDED_PREREQUISITES, DECLARED_PREREQUISITES
 from ..policies.queues import IS_PAUSED
 from .queues import MAX_LISTED_QUEUES

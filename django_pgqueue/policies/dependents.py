@@ -10,7 +10,7 @@ from django.db import transaction
 
 from ..constants import State
 from ..db.connections import atomic_without_jit, log_callback_errors
-from ..db.notify import notify_workers_after_commit
+from ..db.notify import notify_workers_after_commit, request_scans
 from ..db.sql import compact_sql, fetch_all
 from ..jobs import reporting
 from ..jobs.callbacks import DUE_CALLBACK, end_jobs
@@ -64,10 +64,10 @@ class DependentUnblockResult(NamedTuple):
 # that limit. Raw SQL, to add only one round trip to the worker's transaction. The subquery hides the number of
 # `ids`, because PostgreSQL 15 would scan thousands of dependencies rather than search the index for 20 of them.
 #
-# For each candidate, returns whether it was checked, why it is still waiting, its bookmark and its new state. A job
-# that follows a skipped step is unblocked only with `searched`. Only changed rows are locked. Rows that are already
-# locked are left to StuckWorkflowScanner. A prerequisite that another transaction is finishing is not visible, so
-# callers must check again after committing.
+# For each candidate, returns whether it was checked, why it is still waiting, its bookmark, its new state and whether
+# it was locked. A job that follows a skipped step is unblocked only with `searched`. Only changed rows are locked. Rows
+# that are already locked are left to StuckWorkflowScanner. A prerequisite that another transaction is finishing is not
+# visible, so callers must check again after committing.
 UNBLOCK_DEPENDENTS = compact_sql(f"""
     WITH touched AS MATERIALIZED (
         SELECT unnest(%(children)s::bigint[]) AS id
@@ -94,7 +94,8 @@ UNBLOCK_DEPENDENTS = compact_sql(f"""
         FROM held WHERE j.id = ANY (ARRAY(SELECT id FROM held)) AND j.id = held.id
         RETURNING j.id, j.state, j.queue, j.priority, j.limit_key
     )
-    SELECT id, looked.id IS NOT NULL, reason, bookmark, freed.state, freed.queue, -freed.priority, freed.limit_key
+    SELECT id, looked.id IS NOT NULL, reason, bookmark, freed.state, freed.queue, -freed.priority, freed.limit_key,
+           waits.id IS NOT NULL AND reason IS NULL AND freed.id IS NULL
     FROM touched LEFT JOIN looked USING (id) LEFT JOIN waits USING (id) LEFT JOIN freed USING (id)
 """)
 
@@ -125,7 +126,9 @@ def unblock_dependents(
         recheck_ids += [child for child, has_new_prerequisite in waiting.items() if has_new_prerequisite]
         params |= {"ids": [], "children": list(skipped_ids.difference(waiting)), "searched": True}
         rows += fetch_all(UNBLOCK_DEPENDENTS, params, using)
-    for child, was_checked, reason, bookmark, state, queue, priority, key in rows:
+    if any(was_locked for *_, was_locked in rows):
+        request_scans(using=using)
+    for child, was_checked, reason, bookmark, state, queue, priority, key, _ in rows:
         if not was_checked or (reason == "unmet" and child not in child_ids):
             recheck_ids.append(child)
         elif state == State.READY:
@@ -226,7 +229,10 @@ def _cancel_steps(causes: Mapping[int, int], using: str) -> list[JobEndedByQueue
         for job_id, cause_id in causes.items():
             if cause_id in lost_ids or cause_id in steps:
                 steps[job_id] = cause_id
-        return end_jobs(CANCEL_STEPS, {"ids": list(steps), "causes": list(steps.values())}, using=using)
+        cancelled = end_jobs(CANCEL_STEPS, {"ids": list(steps), "causes": list(steps.values())}, using=using)
+        if len(cancelled) < len(causes):  # A row may have been locked.
+            request_scans(using=using)
+        return cancelled
 
 
 def iter_dependent_updates(

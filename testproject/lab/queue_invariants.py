@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from django_pgqueue.constants import MAX_WORKER_IDS, ORDERED, RETRIED_AS_NEW_JOB
 from django_pgqueue.db.sql import HOLDS_UNIQUE_KEY, fetch_all
-from django_pgqueue.policies.limits import KEYS_WITH_CAPACITY
+from django_pgqueue.policies.limits import LIMIT_CAPACITY
 from django_pgqueue.policies.prerequisites import UNMET_PREREQUISITES
 from django_pgqueue.policies.queues import IS_PAUSED
 
@@ -68,7 +68,10 @@ def _build_active_worker_exists_sql(timestamp_sql: str) -> str:
 # tokens were available, the rule did not change, and no job with the key was claimed or finished. A workflow
 # job counts only if its prerequisites finished before that time.
 _LIMIT_STALL_CUTOFF = "(statement_timestamp() - interval '5 minutes')"
-_KEYS_WITH_CAPACITY_AT_CUTOFF = KEYS_WITH_CAPACITY.replace(
+_KEYS_WITH_CAPACITY = f"""
+    WITH {LIMIT_CAPACITY}
+    SELECT key FROM capacity WHERE unblock_count > 0 OR rate IS NOT NULL AND reserved_tokens > ready"""
+_KEYS_WITH_CAPACITY_AT_CUTOFF = _KEYS_WITH_CAPACITY.replace(
     "%(keys)s::text[]", "ARRAY(SELECT limit_key::text FROM django_pgqueue_job WHERE state = 'blocked')"
 ).replace("statement_timestamp()", _LIMIT_STALL_CUTOFF)
 STALLED_LIMITS = f"""

@@ -1,13 +1,16 @@
 """A worker that has long found no capacity still notices it soon, if only the scan of limit keys can."""
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.db.models import F
 
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.policies.limits import BlockedJobScanner
+from django_pgqueue.policies import limit_scans
+from django_pgqueue.policies.limit_scans import BlockedJobScanner
 from tests.policies.test_limits_pick_up import add_blocked_job, start_scan
 from tests.support.jobs import new_job
 
@@ -43,7 +46,7 @@ def scan_until_poll_interval(scanner: BlockedJobScanner) -> None:
 
 
 @pytest.mark.parametrize("block", [wait_for_token, wait_for_override, wait_for_deletion])
-def test_capacity_is_found_within_one_poll_interval_after_fruitless_scans(block) -> None:
+def test_capacity_is_found_within_one_poll_interval_after_fruitless_scans(block, monkeypatch) -> None:
     found: list[str] = []
     free_capacity = block()
     scanner = start_scan(found)
@@ -51,5 +54,40 @@ def test_capacity_is_found_within_one_poll_interval_after_fruitless_scans(block)
         scan_until_poll_interval(scanner)
     assert found == []
     free_capacity()
+    if block is wait_for_token:
+        monkeypatch.setattr(limit_scans, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600))
     scan_until_poll_interval(scanner)
     assert set(found) == {KEY}
+
+
+def add_keys_without_tokens(count: int) -> None:
+    for number in range(count):
+        new_job(state="blocked", limit_key=f"{number:02}", limit_rate=0.001, limit_burst=1)
+        LimitState.objects.create(key=f"{number:02}", rate=0.001, burst=1, tokens=0)
+
+
+def test_scan_reads_no_key_while_it_rests_and_all_keys_when_it_is_hurried() -> None:
+    add_keys_without_tokens(30)
+    found: list[str] = []
+    scanner = BlockedJobScanner(using="default", on_capacity=found.extend, page_size=4)
+    scan_until_poll_interval(scanner)
+    scan_until_poll_interval(scanner)
+    assert scanner.may_rest
+    LimitState.objects.update(rate_override=1e6)
+    scanner.run_once()
+    assert found == []
+    scanner.pace.hurry()
+    scan_until_poll_interval(scanner)
+    assert len(set(found)) == 30
+
+
+def test_resting_scan_still_reads_a_page_after_each_rest(monkeypatch) -> None:
+    monkeypatch.setattr(limit_scans, "REST_SECONDS", 0)
+    add_keys_without_tokens(10)
+    found: list[str] = []
+    scanner = BlockedJobScanner(using="default", on_capacity=found.extend, page_size=4)
+    scan_until_poll_interval(scanner)
+    LimitState.objects.update(rate_override=1e6)
+    for _ in range(4):
+        scanner.run_once()
+    assert len(set(found)) == 10

@@ -13,7 +13,7 @@ from django_pgqueue.jobs.running import store
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
 from django_pgqueue.monitoring.stalls import fetch_stalled_limits
-from django_pgqueue.policies.limits import LimitStatePruner
+from django_pgqueue.policies.limit_scans import LimitStatePruner
 from django_pgqueue.testing import run_jobs
 from tests.admin.helpers import get_page_text
 from tests.policies.test_limits import run_unblock

@@ -5,7 +5,7 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.db import notify
 from django_pgqueue.models import Job, LimitState
-from django_pgqueue.policies.limits import BlockedJobScanner
+from django_pgqueue.policies.limit_scans import BlockedJobScanner
 from tests.support.jobs import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -10,7 +10,9 @@ from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limits
+from django_pgqueue.policies.limit_scans import scan_limits_for_capacity
 from django_pgqueue.policies.limits import LimitUnblocker, LimitUnblockResult, unblock_jobs
+from django_pgqueue.worker.loop.idle_exit import MAX_BATCH_WAIT_SECONDS
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one, new_job
 
@@ -190,10 +192,10 @@ def test_batch_worker_waits_only_for_rate_limited_jobs_it_can_run_soon(
     new_job(state="blocked", limit_key="key", limit_rate=1 / seconds, limit_burst=1)
     LimitState.objects.create(key="key", rate=1 / seconds, burst=1, tokens=0)
     unblocker = LimitUnblocker(using="default")
-    assert (
-        bool(unblocker.schedule_checks_for_blocked_jobs({"queues": queues, "excluded": excluded}))
-        is should_wait
+    delays = scan_limits_for_capacity(
+        within=MAX_BATCH_WAIT_SECONDS, queues=queues, excluded=excluded, using="default"
     )
+    assert bool(unblocker.schedule_checks(delays)) is should_wait
     if should_wait:
         assert seconds - 10 < unblocker.seconds_until_wakeup <= seconds
 

@@ -3,22 +3,25 @@
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
-from ...constants import MAX_GENERATION
+from ...constants import MAX_GENERATION, State
+from ...db.notify import notify_workers_after_commit
 from ...db.sql import fetch_all
 from ...log import log_extra, logger
-from ...maintenance.promote import JobPromoter
+from ...policies.limit_scans import scan_limits_for_capacity
 from ...policies.limits import LimitUnblocker
 from ...policies.queues import QueueSelector, get_queues_at_concurrency_limit
 from ...policies.schedules import Scheduler
 from ...policies.workflows import StuckWorkflowScanner
 from ..attempt.loader import UnimportableTaskTracker
 from ..shutdown import Shutdown
+from .promoter import JobPromoter
 
 # How long to wait for due jobs that cannot be claimed, because their rows are locked or a step keeps failing.
 LOCKED_JOBS_WAIT_SECONDS = 3.0
+# With --batch, the worker waits this long for a rate limit token. Jobs that need longer count as scheduled.
+MAX_BATCH_WAIT_SECONDS = 60.0
 # How soon to check again if the worker has reached --max-idle but cannot exit yet.
 IDLE_RECHECK_SECONDS = 0.1
 
@@ -50,6 +53,7 @@ class BatchModeExitCheck:
         using: str,
         selector: QueueSelector,
         limits: LimitUnblocker,
+        promoter: JobPromoter,
         unknown_tasks: UnimportableTaskTracker,
         sweep_unknown_tasks: Callable[[], int],
         shutdown: Shutdown,
@@ -61,9 +65,7 @@ class BatchModeExitCheck:
         self._sweep_unknown_tasks = sweep_unknown_tasks
         self._shutdown = shutdown
         self._scheduler: Scheduler | None = Scheduler(using=using)
-        self._promoter = JobPromoter(
-            using=using, on_blocked=partial(limits.request_unblock_check, is_new=True)
-        )
+        self._promoter = promoter
         self._workflow_scanner = StuckWorkflowScanner(using=using)
         self._locked_since: float | None = None
 
@@ -76,7 +78,7 @@ class BatchModeExitCheck:
 
         The worker also stops if it has been unable to claim the due jobs for `LOCKED_JOBS_WAIT_SECONDS`.
         """
-        if self._run_due_schedules() or self._promoter.run_once() or self._workflow_scanner.scan_all():
+        if self._run_due_schedules() or self._promote_due_jobs() or self._workflow_scanner.scan_all():
             return
         if self._sweep_unknown_tasks():
             self._locked_since = None
@@ -84,7 +86,9 @@ class BatchModeExitCheck:
         # If a job is due, the next claim must not skip it because of the cursor.
         self._selector.request_queue_lookup()
         queue_filter = self._refresh_queue_filter()
-        delays = self._limits.schedule_checks_for_blocked_jobs(queue_filter)
+        delays = self._limits.schedule_checks(
+            scan_limits_for_capacity(within=MAX_BATCH_WAIT_SECONDS, **queue_filter, using=self._using)
+        )
         if not wait_for_rate_limits:
             delays = [seconds for seconds in delays if seconds <= 0]
         if any(seconds > 0 for seconds in delays):  # A rate limit is about to let a job start.
@@ -101,6 +105,12 @@ class BatchModeExitCheck:
                 extra=log_extra("locked_jobs_skipped"),
             )
             self._shutdown.request_while_idle()
+
+    def _promote_due_jobs(self) -> bool:
+        queues = {queue for queue, _ in self._promoter.promote()}
+        for queue in queues:
+            notify_workers_after_commit(State.READY, using=self._using, queue=queue)
+        return bool(queues)
 
     def _run_due_schedules(self) -> bool:
         """Enqueue the jobs of due schedules, and return whether there were any.

@@ -7,12 +7,11 @@ from django_pgqueue.constants import ORDERED
 from django_pgqueue.jobs import claim as jobs_claim
 from django_pgqueue.jobs.claim import ClaimFilter
 from django_pgqueue.models import LimitState
+from django_pgqueue.policies.limit_scans import KEY_DELAYS, get_limit_keys_with_blocked_jobs
 from django_pgqueue.policies.limits import (
-    KEYS_WITH_CAPACITY,
     SYNC_LIMIT_RULES,
     UNBLOCK_JOBS,
     build_sync_params,
-    get_limit_keys_with_blocked_jobs,
     unblock_jobs,
     update_limit_settings_from_jobs,
 )
@@ -70,7 +69,7 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     update_limit_settings_from_jobs(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
     assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # The common case: unchanged rules.
-    assert get_plan(KEYS_WITH_CAPACITY, keys).buffers <= 500 * 8
+    assert get_plan(KEY_DELAYS, keys).buffers <= 500 * 8
 
     for prepared in (False, True):
         one, fifty = (

@@ -17,7 +17,7 @@ from django_pgqueue.jobs.running.claimed_job import AttemptOptions
 from django_pgqueue.jobs.running.local_job import LocalJob
 from django_pgqueue.models import LimitState
 from django_pgqueue.monitoring.keys import mask_limit_keys
-from django_pgqueue.policies.limits import LimitStatePruner
+from django_pgqueue.policies.limit_scans import LimitStatePruner
 from django_pgqueue.testing import run_jobs
 from tests.policies.test_limits import run_unblock
 from tests.support.jobs import claim_one, new_job
