@@ -7,7 +7,7 @@ from pathlib import Path
 
 from .bench import QUICK, BenchmarkRun, WorkloadSizes
 from .comparison import measure_celery, measure_comparison, measure_five_queries, measure_pick_up
-from .durable import measure_answers, measure_steps
+from .durable import measure_answers, measure_delays, measure_steps
 from .features import measure_features, measure_large_workflows
 from .idle import measure_idle_worker
 from .large_values import measure_large_values
@@ -15,7 +15,7 @@ from .memory import measure_memory
 from .overhead import measure_overhead
 from .rate_limits import measure_rate_limits
 from .results import Results
-from .scaling import measure_emails, measure_queues, measure_waiting_keys
+from .scaling import measure_emails, measure_queues, measure_waiting_keys, measure_waiting_workflows
 from .server import LATEST_RESULTS, server_url
 from .sharing import measure_sharing
 from .workloads import measure_mixed_jobs, measure_workloads
@@ -32,6 +32,7 @@ BENCHMARKS = {
     "large-workflows": measure_large_workflows,
     "steps": measure_steps,
     "answers": measure_answers,
+    "delays": measure_delays,
     "memory": measure_memory,
     "large-values": measure_large_values,
     "idle": measure_idle_worker,
@@ -40,6 +41,7 @@ BENCHMARKS = {
     "emails": measure_emails,
     "queues": measure_queues,
     "waiting-keys": measure_waiting_keys,
+    "waiting-workflows": measure_waiting_workflows,
 }
 
 

@@ -164,13 +164,21 @@ class BenchmarkRun:
                 print(f"  {library} ran out of its {count} jobs. Repeating the sample with more.", flush=True)
                 self._backlog_doublings[key] += 1
 
-    def sample_rounds(self, measurements: Mapping[str, Callable[[], float]], unit: str = "jobs/s") -> None:
+    def sample_rounds(
+        self,
+        measurements: Mapping[str, Callable[[], float]],
+        unit: str = "jobs/s",
+        *,
+        rounds: int | None = None,
+    ) -> None:
         """Record each function's result under the function's key, once per round."""
 
         def take_sample(name: str) -> None:
             self.results.add(name, measurements[name](), unit)
 
-        self.run_rounds({name: partial(take_sample, name) for name in measurements}, self.sizes.rounds)
+        self.run_rounds(
+            {name: partial(take_sample, name) for name in measurements}, rounds or self.sizes.rounds
+        )
 
     def run_rounds(self, cases: Mapping[str, Callable[[], None]], rounds: int) -> None:
         """Call each function once per round, except in the rounds that a resumed run has already finished.

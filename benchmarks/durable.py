@@ -46,3 +46,16 @@ def measure_wake_up(bench: BenchmarkRun, library: str, count: int) -> float:
     project = bench.create_project(library)
     with project.run_workers():
         return float(project.call("wake-up", count, bench.sizes.wake_up_samples, timeout=180))
+
+
+def measure_delays(bench: BenchmarkRun) -> None:
+    """Measure how late an idle default worker starts a job after a delay, a snooze or a retry of 10 ms."""
+
+    def measure(kind: str) -> float:
+        project = bench.create_project("pgqueue")
+        with project.run_workers():
+            return float(project.call("scaling", "time_lateness", kind, bench.sizes.wake_up_samples))
+
+    bench.sample_rounds(
+        {f"delays/{kind}": partial(measure, kind) for kind in ("delay", "snooze", "retry")}, "ms"
+    )

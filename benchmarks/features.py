@@ -23,6 +23,11 @@ CASES = {
     "ordered": ("An ordered key", 10),
     "turns": ("Keys with five jobs each", 20),
     "once": ("Calls of `once()` in one job", 10),
+    "fence_once": ("Calls of `fence_once()` in one job", 10),
+    "spend": ("Calls of `spend()` in one job", 10),
+    "late_results": ("A chain whose steps return after `complete()`", 5),
+    "unique": ("Jobs with unique keys", 20),
+    "new_limit": ("A backlog that gets a new limit", 20),
     "email": ("Emails with STARTTLS and 20 ms replies", 2),
 }
 # The same for workflows of tens of thousands of jobs, which take minutes.

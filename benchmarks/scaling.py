@@ -21,6 +21,8 @@ from .server import analyze_tables, connect
 from .throughput import wait_for
 
 EMAILS = 300
+# The small number of waiting workflows, and of the steps of failed workflows.
+IDLE_WORKFLOWS = {"waiting_workflows": 2_000, "failed_steps": 10_000}
 WARM_UP_JOBS = 20
 QUEUED_JOBS = 5000
 QUEUE_COUNTS = (1, 200, 2000)
@@ -80,20 +82,50 @@ def measure_waiting_keys(bench: BenchmarkRun) -> None:
 
 def measure_idle_pair(bench: BenchmarkRun) -> None:
     none, many = (measure_idle_second(bench, keys) for keys in (0, WAITING_KEYS))
+    with_enqueues = measure_idle_second(bench, WAITING_KEYS, enqueues=True)
     bench.results.add("waiting-keys/0/cpu", none * 1000, "ms per second")
     bench.results.add(f"waiting-keys/{WAITING_KEYS}/cpu", many * 1000, "ms per second")
     bench.results.add("waiting-keys/ratio", many / none, "times")
+    bench.results.add("waiting-keys/enqueues/ratio", with_enqueues / none, "times")
 
 
-def measure_idle_second(bench: BenchmarkRun, keys: int) -> float:
-    project, seconds = bench.create_project("pgqueue"), bench.sizes.idle_seconds / 6
+def measure_idle_second(bench: BenchmarkRun, keys: int, *, enqueues: bool = False) -> float:
+    """With `enqueues`, one of the keys gets another job each second."""
+    project, seconds = bench.create_project("pgqueue"), round(bench.sizes.idle_seconds / 2)
     project.call("scaling", "block_keys", keys)
     project.call("fill", 1, "record_start")
     analyze_tables(project.url)
     with project.run_workers() as (worker,), connect(project.url) as session:
         wait_for(project.read_records, [worker])
-        time.sleep(bench.sizes.idle_warm_up_seconds * 0.8)
-        return measure_cpu_seconds(session, worker, partial(time.sleep, seconds)) / seconds
+        time.sleep(bench.sizes.idle_warm_up_seconds * 1.2)
+        wait = partial(project.call, "scaling", "enqueue_each_second") if enqueues else time.sleep
+        started_at = time.monotonic()
+        return measure_cpu_seconds(session, worker, partial(wait, seconds)) / (time.monotonic() - started_at)
+
+
+def measure_waiting_workflows(bench: BenchmarkRun) -> None:
+    """Compare the buffers that an idle worker reads beside waiting and failed workflows, at two sizes."""
+    cases = {
+        f"{name}/{count}": partial(
+            measure_idle_buffers, bench, name, round(count * bench.sizes.backlog_scale)
+        )
+        for name, small in IDLE_WORKFLOWS.items()
+        for count in (small, 10 * small)
+    }
+    bench.sample_rounds(cases, "buffers per minute", rounds=bench.sizes.scaling_rounds)
+
+
+def measure_idle_buffers(bench: BenchmarkRun, name: str, count: int) -> float:
+    project, seconds = bench.create_project("pgqueue"), 2 * bench.sizes.idle_seconds
+    project.call("scaling", f"add_{name}", count)
+    analyze_tables(project.url)
+    statement = "SELECT blks_hit + blks_read FROM pg_stat_database WHERE datname = current_database()"
+    with project.run_workers(), connect(project.url) as session:
+        time.sleep(4 * bench.sizes.idle_warm_up_seconds)  # A new worker reads every row once.
+        [(before,)] = session.execute(statement)
+        time.sleep(seconds)
+        [(after,)] = session.execute(statement)
+    return (after - before) * 60 / seconds
 
 
 def run_held_jobs(session: psycopg.Connection, worker: Process) -> float:

@@ -8,7 +8,7 @@ import psutil
 from django.core.mail import send_mass_mail
 from django.db import connection
 
-from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, task
+from django_pgqueue import DoNotRetry, Limit, Rate, chain, get_workflow, group, operations, task
 from django_pgqueue.models import Job
 
 from .pgqueue import wait
@@ -16,6 +16,7 @@ from .pgqueue import wait
 JOBS_PER_KEY = 5
 GRAPH_WIDTH = 4
 COUNT_CALLS = 20
+AMPLE_QUOTA = Limit("quota", rate=Rate(100_000))
 
 
 @task
@@ -54,6 +55,29 @@ def take_turns(tenant): ...
 def call_once(context, count):
     for number in range(count):
         context.once(str(number), abs, number)
+
+
+@task(takes_context=True)
+def call_fence_once(context, count):
+    for number in range(count):
+        context.fence_once(str(number), abs, number)
+
+
+@task(takes_context=True)
+def call_spend(context, count):
+    for _ in range(count):
+        context.spend(AMPLE_QUOTA)
+
+
+@task(takes_context=True)
+def return_late(context):
+    with context.complete():
+        pass
+    return context.job_id
+
+
+@task(unique_key="{number}")
+def unique(number): ...
 
 
 class Meter:
@@ -207,6 +231,32 @@ def run_turns(meter, size):
 
 def run_once(meter, size):
     run_workflow(meter, size, chain(call_once.s(size)))
+
+
+def run_fence_once(meter, size):
+    run_workflow(meter, size, chain(call_fence_once.s(size)))
+
+
+def run_spend(meter, size):
+    run_workflow(meter, size, chain(call_spend.s(size)))
+
+
+def run_late_results(meter, size):
+    run_workflow(meter, size, chain(*[return_late.s()] * size))
+
+
+def run_unique(meter, size):
+    with meter.measure(size):
+        unique.enqueue_many(range(size))
+        wait_until_idle()
+
+
+def run_new_limit(meter, size):
+    with meter.measure(size):
+        payloads = ({"args": [number // JOBS_PER_KEY], "kwargs": {}} for number in range(size))
+        Job.objects.bulk_create(Job(task=take_turns.module_path, payload=payload) for payload in payloads)
+        nothing.enqueue()  # This wakes the worker.
+        wait_until_idle()
 
 
 def run_email(meter, size):

@@ -51,6 +51,7 @@ def render_growth(results: Results, cases: dict[str, tuple[str, int]]) -> str:
             *(format_number(results.median(f"features/{name}/{column}")) for column in columns),
         )
         for name, (title, size) in cases.items()
+        if f"features/{name}/time/small" in results.samples
     ]
     return render_table(("Case", "Size", *columns.values()), rows)
 
