@@ -117,7 +117,7 @@ def measure_waiting_workflows(bench: BenchmarkRun) -> None:
 
 def measure_idle_buffers(bench: BenchmarkRun, name: str, count: int) -> float:
     project, seconds = bench.create_project("pgqueue"), 2 * bench.sizes.idle_seconds
-    project.call("scaling", f"add_{name}", count)
+    project.call("scaling", f"add_{name}", count, timeout=600)
     analyze_tables(project.url)
     statement = "SELECT blks_hit + blks_read FROM pg_stat_database WHERE datname = current_database()"
     with project.run_workers(), connect(project.url) as session:
