@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, transaction
 
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.jobs.outcomes import AttemptOutcome
@@ -212,3 +212,20 @@ def test_uncommitted_limit_row_does_not_block_other_keys(monkeypatch) -> None:
         unblocker.request_unblock_check(["key", "another"], is_new=True)
         assert len(dispatch(unblocker).jobs) == 1
     assert len(dispatch(unblocker).jobs) == 1
+
+
+def test_limit_whose_blocked_job_is_locked_is_checked_again() -> None:
+    """A resting scan does not know the key of a job that became blocked long after it was enqueued."""
+    create_blocked_jobs("key")
+    unblocker = LimitUnblocker(using="default")
+    unblocker.request_unblock_check(["key"], is_new=True)
+    with session() as other, other.transaction():
+        other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+        dispatch(unblocker)
+    assert 0 < (unblocker.seconds_until_wakeup or 0) <= 1
+
+
+def test_limit_whose_check_has_failed_hurries_the_scan() -> None:
+    unblocker = LimitUnblocker(using="default", on_error=(hurry := mock.Mock()))
+    unblocker.discard_batch(["key"], DatabaseError("A trigger has failed."))
+    hurry.assert_called_once()
