@@ -24,6 +24,7 @@ from ..db.notify import THROTTLE_SECONDS
 MIN_POLL_SECONDS = 0.005
 # The longest interval in a large fleet for a check that can make a job start, in case most of the fleet has just died.
 MAX_DUE_CHECK_SECONDS = 5.0
+RESTING_FLEET_SIZE = 5  # A check that may rest runs as rarely as in a fleet of this size.
 # The longest pause after an empty claim is this long per peer, up to MAX_PAUSE_SECONDS.
 PAUSE_PER_PEER_SECONDS = 0.1
 MAX_PAUSE_SECONDS = 0.9

@@ -107,10 +107,10 @@ class BatchModeExitCheck:
             self._shutdown.request_while_idle()
 
     def _promote_due_jobs(self) -> bool:
-        queues = {queue for queue, _ in self._promoter.promote()}
-        for queue in queues:
+        jobs = self._promoter.promote()
+        for queue in {job.queue for job in jobs if job.state == State.READY}:
             notify_workers_after_commit(State.READY, using=self._using, queue=queue)
-        return bool(queues)
+        return bool(jobs)
 
     def _run_due_schedules(self) -> bool:
         """Enqueue the jobs of due schedules, and return whether there were any.

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from django.db import DatabaseError
 
 from ...constants import State
-from ...db.errors import StepErrorHandler, is_lock_timeout
+from ...db.errors import StepErrorHandler, is_database_unavailable, is_lock_timeout, is_transaction_conflict
 from ...db.notify import THROTTLE_SECONDS
 from ...jobs.lease import QueuePosition
 from ...jobs.outcomes import AttemptOutcome, OutcomeSaveResult
 from ...maintenance.promote import PromotedJob, promote_and_look_ahead
 from ...policies.limits import LimitUnblocker
 from ..options import WorkerSettings
-from ..polling import MAX_DUE_CHECK_SECONDS, LiveWorkerCounts
+from ..polling import MAX_DUE_CHECK_SECONDS, RESTING_FLEET_SIZE, LiveWorkerCounts
 
 # The bounds on the pause while jobs keep becoming due. It grows while another transaction has locked them.
 MIN_PAUSE_SECONDS = 0.01
@@ -49,21 +49,23 @@ class JobPromoter:
 
     def prepare_batch(self, outcomes: Sequence[AttemptOutcome]) -> ReadyJobs:
         """Promote jobs if a check is due, and return those that are now ready."""
-        return self.promote() if self.seconds_until_wakeup == 0 else []
+        jobs = self.promote() if self.seconds_until_wakeup == 0 else []
+        return [(job.queue, (job.rank, job.job_id)) for job in jobs if job.state == State.READY]
 
-    def promote(self) -> ReadyJobs:
-        """Promote a batch of jobs, plan the next check, and return the jobs that are now ready."""
+    def promote(self) -> list[PromotedJob]:
+        """Promote and return a batch of jobs, and plan the next check."""
         started_at, seconds = time.monotonic(), 0.0
         jobs: list[PromotedJob] = []
         try:
-            with self._errors.catch_errors():
-                jobs, seconds = promote_and_look_ahead(using=self._settings.using)
+            jobs, seconds = promote_and_look_ahead(using=self._settings.using)
         except DatabaseError as error:
-            if not is_lock_timeout(error):
+            if is_database_unavailable(error):  # Any other error may recur, and must not prevent the claim.
                 raise
+            if not (is_lock_timeout(error) or is_transaction_conflict(error)):
+                self._errors.record_error(error)
         self._pause = MIN_PAUSE_SECONDS if jobs or seconds else min(2 * self._pause, MAX_PAUSE_SECONDS)
         if jobs or not seconds:
-            seconds = max(seconds, self._pause, self._errors.seconds_until_retry)
+            seconds = max(seconds, self._pause)
         self._next_at = time.monotonic() + min(seconds, self._get_interval())
         if self._repeat_at:
             self._requested_run_at = started_at
@@ -74,12 +76,12 @@ class JobPromoter:
         self._limits.request_unblock_check(
             {job.limit_key: None for job in jobs if job.limit_key}, is_new=True
         )
-        return [(job.queue, (job.rank, job.job_id)) for job in jobs if job.state == State.READY]
+        return jobs
 
     def _get_interval(self) -> float:
         """Return the seconds between two polls. The workers of a fleet share the polling."""
         interval = self._settings.interval.total_seconds()
-        shared = MAX_DUE_CHECK_SECONDS if self.may_rest else interval * self._fleet.workers
+        shared = interval * max(self._fleet.workers, RESTING_FLEET_SIZE if self.may_rest else 1)
         return max(min(shared, MAX_DUE_CHECK_SECONDS), interval) * random.uniform(0.8, 1.0)
 
     def unblock_batch(self, jobs: ReadyJobs) -> ReadyJobs:
@@ -100,4 +102,5 @@ class JobPromoter:
     @property
     def seconds_until_wakeup(self) -> float | None:
         """The seconds until the next check. With `--batch`, only `BatchModeExitCheck` promotes jobs."""
-        return None if self._settings.batch else max(self._next_at - time.monotonic(), 0.0)
+        seconds = max(self._next_at - time.monotonic(), self._errors.seconds_until_retry)
+        return None if self._settings.batch else seconds

@@ -9,11 +9,15 @@ from django.db.models.functions import Now
 
 from django_pgqueue.conf import Options
 from django_pgqueue.jobs.outcomes import AttemptOutcome, OutcomeSaveResult
+from django_pgqueue.maintenance import promote
+from django_pgqueue.models import Job, LimitState
+from django_pgqueue.worker.loop import idle_exit
 from django_pgqueue.worker.loop import promoter as module
 from django_pgqueue.worker.options import WorkerSettings
 from django_pgqueue.worker.polling import LiveWorkerCounts
 from tests.support.concurrency import session
 from tests.support.jobs import claim_one, new_job, row
+from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -102,3 +106,32 @@ def test_lock_causes_neither_an_error_nor_a_busy_loop(monkeypatch, lock):
         assert 2 <= len(simulation.checks) < 15
     simulation.run(260)
     assert row(job_id).state == "ready"
+
+
+def test_short_interval_also_shortens_the_rest():
+    settings = WorkerSettings(using="default", options=Options(), interval=timedelta(seconds=0.1))
+    promoter = module.JobPromoter(settings, LiveWorkerCounts(), Mock())
+    promoter.may_rest = True
+    promoter.promote()
+    assert promoter.seconds_until_wakeup <= 0.5
+
+
+def test_statement_timeout_does_not_keep_the_loop_from_claiming(monkeypatch, caplog):
+    simulation = Simulation(monkeypatch)
+    monkeypatch.setattr(promote, "PROMOTE", "SELECT pg_sleep(60), %(limit)s")
+    monkeypatch.setattr(promote, "HURRY", "SELECT set_config('statement_timeout', '10', true)")
+    assert simulation.run(200, notify_every=10) == []
+    assert len(simulation.checks) == 1
+    assert "Could not make scheduled jobs ready" in caplog.text
+
+
+def test_batch_worker_promotes_all_due_jobs_although_the_first_become_blocked(monkeypatch):
+    monkeypatch.setattr(promote, "BATCH_SIZE", 1)
+    monkeypatch.setattr(idle_exit, "LOCKED_JOBS_WAIT_SECONDS", 0)
+    LimitState.objects.create(key="full", concurrency=1, concurrency_override=0)
+    for _ in range(4):
+        new_job(state="scheduled", limit_key="full", limit_concurrency=1)
+    result = succeed.enqueue()
+    Job.objects.filter(pk=result.id).update(state="scheduled", run_after=Now())
+    run_worker("--pool", "threads")
+    assert row(int(result.id)).state == "done"
