@@ -135,10 +135,14 @@ class BlockedJobScanner:
 
     def run_once(self) -> int:
         """Check the next batch of limits, and return how many of them could run a blocked job now."""
-        now, is_first_page = time.monotonic(), not self.after
-        self.pace.accept_request(is_first_page=is_first_page)
-        keys = self._fetch_keys_of_new_jobs() if self._has_several_pages else []
-        reads_all = self.pace.is_fast or not self._has_several_pages
+        keys: list[str] = []
+        if self._has_several_pages:
+            keys = self._fetch_keys_of_new_jobs()
+        else:
+            self.pace.hurry()
+        if self.pace.accept_request(is_first_page=not self.after):
+            self.after = ""
+        now, is_first_page, reads_all = time.monotonic(), not self.after, self.pace.is_fast
         if reads_all and is_first_page:
             self._due_at = {}
         if not self._has_more_due_keys:
@@ -160,6 +164,9 @@ class BlockedJobScanner:
         newest = dict(fetch_all(NEWEST_BLOCKED_KEYS, params, self.using))
         keys = sorted(key for key, job_id in newest.items() if job_id != self._newest_job_ids.get(key))
         update_limit_settings_from_jobs(keys, using=self.using)
+        new_key_count = sum(job_id > self._last_job_id for job_id in newest.values())
+        if new_key_count == self.page_size or last_id - self._last_job_id > MAX_SCANNED_NEW_JOBS:
+            self.pace.hurry()  # The search has not reached all the new jobs.
         self._last_job_id, self._newest_job_ids = last_id, newest
         return keys
 
@@ -195,10 +202,8 @@ class BlockedJobScanner:
     @property
     def may_rest(self) -> bool:
         """Whether no key needs a check during a rest."""
-        is_hurried = self.pace.is_fast and self._has_several_pages
-        return (
-            not is_hurried and min(self._due_at.values(), default=math.inf) > time.monotonic() + REST_SECONDS
-        )
+        next_due_at = min(self._due_at.values(), default=math.inf)
+        return not self.pace.is_fast and next_due_at > time.monotonic() + REST_SECONDS
 
 
 # Delete unused limit rows from one page of the primary key. A row is unused if it has no jobs and a full

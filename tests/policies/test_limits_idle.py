@@ -11,8 +11,9 @@ from django.db.models import F
 from django_pgqueue.models import Job, LimitState
 from django_pgqueue.policies import limit_scans
 from django_pgqueue.policies.limit_scans import BlockedJobScanner
+from django_pgqueue.worker import maintenance
 from tests.policies.test_limits_pick_up import add_blocked_job, start_scan
-from tests.support.jobs import new_job
+from tests.support.jobs import new_job, new_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 KEY = "last"
@@ -91,3 +92,56 @@ def test_resting_scan_still_reads_a_page_after_each_rest(monkeypatch) -> None:
     for _ in range(4):
         scanner.run_once()
     assert len(set(found)) == 10
+
+
+def start_resting_scan(found: list[str], keys: int) -> BlockedJobScanner:
+    add_keys_without_tokens(keys)
+    scanner = BlockedJobScanner(using="default", on_capacity=found.extend, page_size=4)
+    for _ in range(3):
+        scan_until_poll_interval(scanner)
+    assert scanner.may_rest
+    return scanner
+
+
+@pytest.mark.parametrize("waiting_keys", [0, 10])
+def test_resting_scan_finds_many_new_keys_without_a_notification(waiting_keys: int) -> None:
+    found: list[str] = []
+    scanner = start_resting_scan(found, waiting_keys)
+    for number in range(20):
+        add_blocked_job(f"new {number}")
+    scan_until_poll_interval(scanner)
+    assert len(set(found)) == 20
+
+
+def test_resting_scan_finds_a_new_key_behind_many_other_jobs() -> None:
+    found: list[str] = []
+    scanner = start_resting_scan(found, 10)
+    add_blocked_job("new")
+    new_jobs(limit_scans.MAX_SCANNED_NEW_JOBS)
+    scan_until_poll_interval(scanner)
+    assert found == ["new"]
+
+
+def test_hurried_scan_does_not_pause_before_the_keys_that_it_has_passed(monkeypatch) -> None:
+    found: list[str] = []
+    monkeypatch.setattr(limit_scans, "REST_SECONDS", 0)
+    scanner = start_resting_scan(found, 10)
+    while not scanner.after:
+        scanner.run_once()
+    LimitState.objects.update(rate_override=1e6)
+    scanner.pace.hurry()
+    scan_until_poll_interval(scanner)
+    assert len(set(found)) == 10
+
+
+def test_hurried_scan_covers_the_changes_whose_notifications_are_throttled(monkeypatch) -> None:
+    found: list[str] = []
+    monkeypatch.setattr(maintenance, "THROTTLE_SECONDS", 600.0)
+    scanner = start_resting_scan(found, 10)
+    timer = maintenance.MaintenanceStepTimer(step=scanner, every_seconds=1, pace=scanner.pace)
+    maintenance.MaintenanceRunner(using="default", name="test", timers=[timer]).hurry_scans()
+    scanner.run_once()
+    LimitState.objects.filter(key="00").update(rate_override=1e6)
+    for _ in range(2):
+        scan_until_poll_interval(scanner)
+    assert found == ["00"]

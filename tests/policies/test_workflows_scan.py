@@ -66,7 +66,9 @@ def test_scan_rests_after_each_page_except_in_its_first_pass_and_when_hurried() 
     create_chains(5, state="ready")
     scanner = StuckWorkflowScanner(using="default", page_size=2)
     assert list_rests(scanner, 7) == [False, False, True, True, True, True, True]
-    scanner.pace.hurry()  # After the first page, so the next pass must be fast too.
+    scanner.pace.hurry()  # After the first page, so the scan starts over.
+    assert list_rests(scanner, 1) == [False]
+    scanner.pace.hurry()  # In a fast pass, so the next pass must be fast too.
     assert list_rests(scanner, 6) == [False, True, False, False, True, True]
 
 
