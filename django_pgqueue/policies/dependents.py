@@ -2,11 +2,10 @@
 
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import partial
 from itertools import batched
 from typing import NamedTuple
 
-from django.db import transaction
+from django.db import DatabaseError, transaction
 
 from ..constants import State
 from ..db.connections import atomic_without_jit, log_callback_errors
@@ -272,8 +271,15 @@ def unblock_or_cancel_dependents_on_commit(finished: Collection[int], *, using: 
 
     If that fails, the periodic scan by `StuckWorkflowScanner` handles the waiting jobs later.
     """
+
+    def update_dependents() -> None:
+        try:
+            unblock_or_cancel_dependents(job_ids, using=using)
+        except DatabaseError:
+            request_scans(using=using)
+            raise
+
     if job_ids := list(finished):
-        update_dependents = partial(unblock_or_cancel_dependents, job_ids, using=using)
         transaction.on_commit(log_callback_errors(update_dependents), using=using)
 
 

@@ -90,3 +90,12 @@ def test_skipping_a_locked_step_asks_the_workers_to_scan(monkeypatch, state, is_
         other.execute("SELECT FROM django_pgqueue_job WHERE state = 'blocked' AND %s FOR UPDATE", [is_locked])
         dependents.unblock_or_cancel_dependents([Job.objects.get(state=state).pk], using="default")
     assert request_scans.called is is_locked
+
+
+@pytest.mark.django_db(transaction=True)
+def test_error_after_an_operators_change_asks_the_workers_to_scan(monkeypatch) -> None:
+    monkeypatch.setattr(dependents, "request_scans", request_scans := Mock())
+    monkeypatch.setattr(dependents, "STEPS_TO_CANCEL", "SELECT 1 / 0")
+    first, _ = chain(plain.s(), plain.s()).enqueue()
+    assert first.cancel()
+    request_scans.assert_called_once()

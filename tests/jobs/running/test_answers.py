@@ -486,7 +486,7 @@ def test_replay_reads_the_small_answers_together() -> None:
     send_answer("last")
     with CaptureQueriesContext(connection) as queries:
         assert finish(result) == [*reversed(values.values()), None]
-    assert sum('"django_pgqueue_answer"."value"' in query["sql"] for query in queries) == 2
+    assert sum("SELECT key, value" in query["sql"] for query in queries) == 2
 
 
 @task(takes_context=True)
