@@ -15,6 +15,13 @@ clean_up() {
     if [ -f "$TEMP_DIR/data/postmaster.pid" ]; then
         runuser -u postgres -- "$PG_BIN/pg_ctl" stop -s -m immediate -D "$TEMP_DIR/data" || true
     fi
+    # The embedded server outlives the tests, and a later run would find it without its programs and time zones.
+    local pid_file
+    for pid_file in .pgdata/*/postmaster.pid; do
+        if grep -qsF "$TEMP_DIR/" "${pid_file%.pid}.opts" && [ -f "$pid_file" ]; then
+            kill -INT "$(head -n 1 "$pid_file")" || true
+        fi
+    done
     rm -rf "$TEMP_DIR"
 }
 trap clean_up EXIT

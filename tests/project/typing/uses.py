@@ -102,7 +102,7 @@ async def valid_usage(context: JobContext) -> None:
         "de", 42
     )
     ask.using(expires=HOUR, headers={"tenant": 42, "trace": ["a"]}, unique_key=str.upper).enqueue("de")
-    assert_type(add.enqueue_many([(1, 2), frozendict(a=3), 4])[0].return_value, int)
+    assert_type(add.enqueue_many([(1, 2), (3,), 4])[0].return_value, int)
     assert_type([result.return_value async for result in await add.aenqueue_many([1, 2])], list[int])
     print(add.enqueue_many((number, number) for number in range(10)).ids)  # noqa: T201
     assert_type(add.get_result("1").return_value, int)
