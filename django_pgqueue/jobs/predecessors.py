@@ -15,7 +15,7 @@ from ..tasks.limits import get_shared_limits
 from .lease import Lease
 from .outcomes import AttemptOutcome
 
-# The first waits have no delay, because an earlier job joins its line within milliseconds.
+# A job's first few tries have no delay, because an older job gets its limit key within milliseconds of its claim.
 IMMEDIATE_WAITS = 3
 MAX_WAIT_SECONDS = 5
 

@@ -272,7 +272,7 @@ class StageProgress:
         return self.total - self.counts.total()
 
     def add_jobs(self, task: str | None, state: str | None, count: int, example_id: int) -> None:
-        """Count jobs of one task and state. Deleted jobs have neither, and the task of hidden jobs is empty."""
+        """Add jobs to this stage. `task` and `state` are None for deleted jobs, and `task` is empty for hidden ones."""
         self.total += count
         if task is not None and state is not None:
             self.counts[state] += count
