@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_pgqueue.formatting import format_duration
+from django_pgqueue.text.formatting import format_duration
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from django_pgqueue import Every, InvalidPayload, chain, task
-from django_pgqueue.layouts import describe_layout, restore_layout
 from django_pgqueue.models import Job
 from django_pgqueue.serialization import (
     LAYOUT_KEY,
@@ -21,6 +20,7 @@ from django_pgqueue.serialization import (
     decode_result,
     encode_result,
 )
+from django_pgqueue.serialization.layouts import describe_layout, restore_layout
 from django_pgqueue.tasks.schedules import register_schedules
 from django_pgqueue.testing import assert_enqueued, fire_schedule, run_jobs
 

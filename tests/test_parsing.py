@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.constants import LEASE
 from django_pgqueue.management.base import parse_seconds
 from django_pgqueue.monitoring.limits import format_rate
-from django_pgqueue.parsing import parse_datetime, parse_duration, parse_rate, parse_time_zone
+from django_pgqueue.text.parsing import parse_datetime, parse_duration, parse_rate, parse_time_zone
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from django.core.management import call_command
 
 import django_pgqueue
 from django_pgqueue import task
-from django_pgqueue.formatting import format_duration
 from django_pgqueue.log import logger
 from django_pgqueue.models import Failure
+from django_pgqueue.text.formatting import format_duration
 from django_pgqueue.tracebacks import format_exception_as_text, format_plain_stack
 
 

@@ -15,9 +15,9 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..formatting import format_duration, format_number
 from ..monitoring.stats import TimeSeriesPoint
 from ..monitoring.tasks import TaskTotals
+from ..text.formatting import format_duration, format_number
 
 MAX_AXIS_STEPS = 4
 # The fraction of a column's width that its bar fills.

@@ -22,7 +22,6 @@ from django.utils.translation import gettext_lazy, ngettext
 from ..conf import get_allowed_queues
 from ..constants import ALL_QUEUES, FINISHED_STATES, MAX_QUEUE_NAME, PRIORITY, WAITING_STATES
 from ..db.routing import get_queue_database
-from ..formatting import format_number
 from ..models import Job
 from ..monitoring.arguments import JobValueReader
 from ..monitoring.keys import mask_job_keys
@@ -31,6 +30,7 @@ from ..operations.jobs import validate_and_build_move_operation
 from ..operations.selection import SelectedJob
 from ..operations.transitions import JobOperation
 from ..operations.workers import queue_has_worker
+from ..text.formatting import format_number
 from . import display
 from .arguments import format_listed_arguments
 from .base import ReadOnlyAdmin, WholeNumberField, describe_change, get_job_redactor

@@ -15,7 +15,6 @@ from .. import conf
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import first_line_of_error
 from ..db.routing import format_command, get_queue_database
-from ..formatting import attach_units, format_duration, format_number
 from ..monitoring import health
 from ..monitoring.counts import CappedCount
 from ..monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
@@ -26,6 +25,7 @@ from ..monitoring.queues import format_job_count
 from ..monitoring.stats import fetch_job_stats_time_series
 from ..monitoring.tasks import summarize_tasks
 from ..monitoring.workers import MAX_LISTED_WORKERS, WorkerHealth, describe_claimed_jobs, split_running_count
+from ..text.formatting import attach_units, format_duration, format_number
 from . import display
 from .charts import CHART_PERIODS, build_charts
 from .databases import select_page_database

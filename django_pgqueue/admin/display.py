@@ -31,8 +31,8 @@ from django.utils.translation import gettext_lazy
 
 from ..constants import SHOWN_AS_RETRIED, State
 from ..db.routing import iter_queue_databases, use_database
-from ..formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
 from ..models import Failure, Job, Rejection, Schedule
+from ..text.formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
 from .databases import DATABASE_PARAM, get_page_database
 from .page_state import get_page_state
 lazy from ..jobs.progress import get_job_progress

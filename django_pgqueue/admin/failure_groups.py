@@ -21,7 +21,6 @@ from django.utils.translation import gettext, ngettext
 from ..constants import MAX_ID, parse_row_id
 from ..db.routing import get_queue_database
 from ..db.sql import select_ids
-from ..formatting import format_number
 from ..models import Failure, Job
 from ..monitoring.failures import (
     MAX_GROUPED_FAILURES,
@@ -33,6 +32,7 @@ from ..monitoring.failures import (
     format_failure_cause,
 )
 from ..operations.selection import read_queryset
+from ..text.formatting import format_number
 from . import confirmation, display
 from .databases import PRESERVED_FILTERS_PARAM
 from .filters import (

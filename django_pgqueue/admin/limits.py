@@ -23,8 +23,8 @@ from django.utils.translation import gettext_lazy
 from ..conf import get_health_thresholds
 from ..constants import BURST, LIMIT_CONCURRENCY, MAX_LIMIT_KEY, ORDERED, State
 from ..db.routing import get_queue_database
-from ..formatting import format_duration
 from ..models import Job, LimitState
+from ..text.formatting import format_duration
 from . import display
 from .base import ChangeTrackingModelForm, WholeNumberField, get_job_redactor
 from .changelist import BoundedChangeList
@@ -36,11 +36,11 @@ lazy from ..monitoring.keys import build_key_mask, mask_limit_keys, unmask_limit
 lazy from ..monitoring.limits import fetch_limit_settings, format_limit_rule, format_rate, limit_status
 lazy from ..monitoring.stalls import fetch_stalled_limits
 lazy from ..operations.limits import resume_limit, save_limit_overrides
-lazy from ..parsing import parse_rate
 lazy from ..redaction import REDACTED
 lazy from ..tasks.arguments import may_produce_key
 lazy from ..tasks.limits import find_declared_rules, get_default_rate_limit_burst, list_declared_keys
 lazy from ..tasks.registry import discover_tasks
+lazy from ..text.parsing import parse_rate
 
 if TYPE_CHECKING:
     from .rows import LimitRow

@@ -26,8 +26,8 @@ from django.utils.translation import gettext_lazy
 from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
-from ..formatting import clamp_datetime_for_display, format_number, format_timings
 from ..models import Queue
+from ..text.formatting import clamp_datetime_for_display, format_number, format_timings
 from . import display
 from .base import ChangeTrackingModelForm, WholeNumberField
 from .changelist import BoundedChangeList

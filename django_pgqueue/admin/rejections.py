@@ -11,8 +11,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..constants import JobWriteKind, State, Verdict
-from ..formatting import format_duration
 from ..models import Job, Rejection
+from ..text.formatting import format_duration
 from . import display
 from .base import JobHistoryRecordAdmin
 from .filters import ChoiceFilter, CreationTimeFilter, JobIdFilter

@@ -18,8 +18,8 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from ..constants import SHUTDOWN_TIMEOUT
 from ..db.routing import get_queue_database
-from ..formatting import format_duration, format_number
 from ..models import Worker
+from ..text.formatting import format_duration, format_number
 from . import display
 from .status_page import StatusPage, StatusPageAdmin, render_details
 lazy from ..monitoring.workers import UNSEEN_FOR, WorkerHealth, build_worker_status, describe_served_queues

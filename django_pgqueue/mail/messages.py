@@ -30,7 +30,6 @@ from ..conf import ensure_aware
 from ..conf.email import get_max_email_bytes
 from ..current_job import reraise_interruption
 from ..exceptions import InvalidPayload
-from ..normalization import SURROGATE
 from ..serialization import (
     build_size_error,
     from_tagged_json,
@@ -39,6 +38,7 @@ from ..serialization import (
     reject_oversized_text,
     to_tagged_json,
 )
+from ..serialization.normalization import SURROGATE
 
 # These send the message as Django renders it. The file backend is a subclass of the console backend.
 STANDARD_BACKENDS = (smtp.EmailBackend, console.EmailBackend, locmem.EmailBackend)

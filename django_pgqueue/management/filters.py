@@ -11,7 +11,6 @@ from django.core.management.base import CommandParser
 from django.db.models import Q, TextField
 from django.db.models.functions import Cast, Concat, Now
 
-from .. import parsing
 from ..conf import to_local_time
 from ..constants import FINISHED_STATES, MAX_TASKS, PRIORITY, RUN_AFTER, FailureKind, State, parse_row_id
 from ..db.sql import select_ids
@@ -22,6 +21,7 @@ from ..monitoring.arguments import JobValueReader, NameValueFilter, NameValueMat
 from ..operations.base import has_passed, validate_datetime_or_delay
 from ..operations.jobs import validate_and_build_move_operation
 from ..operations.transitions import JobOperation, build_cancel_operation
+from ..text import parsing
 from .base import JoinWithCommas, is_valid_postgres_text, parse_integer, parse_queue_names, usage_error
 
 FILTER_OPTIONS = (

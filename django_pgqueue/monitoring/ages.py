@@ -15,8 +15,8 @@ from django.utils.translation import gettext as _
 from ..db.connections import atomic_with_statement_timeout, atomic_without_jit
 from ..db.errors import suppress_timeout
 from ..db.sql import fetch_all
-from ..formatting import format_duration
 from ..policies.limits import BLOCKED_JOB_KEY
+from ..text.formatting import format_duration
 
 # Together with the counts, both scans fit into the five seconds of a health check or a scrape.
 SCAN_TIMEOUT = timedelta(seconds=1)

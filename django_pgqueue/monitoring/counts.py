@@ -19,10 +19,10 @@ from django.utils.translation import gettext as _
 from ..constants import State
 from ..db.connections import atomic_with_statement_timeout
 from ..db.errors import suppress_timeout
-from ..formatting import format_number
 from ..jobs.claim import get_queues_with_ready_jobs
 from ..models import Job
 from ..models.querysets import IS_ABANDONED, Negated
+from ..text.formatting import format_number
 
 # The counts that may stop early, such as those of the admin's lists, are exact up to this number.
 MAX_COUNT = 100_000

@@ -14,8 +14,8 @@ from ..constants import (
 )
 from ..db.connections import atomic_without_jit
 from ..db.sql import fetch_all, fetch_dicts
-from ..formatting import format_choice, get_first_line
 from ..models.querysets import build_same_header_sql
+from ..text.formatting import format_choice, get_first_line
 from .counts import CappedCount
 from .tasks import FAILING_RATE
 

@@ -13,8 +13,8 @@ from django.utils.translation import gettext_lazy, gettext_noop, ngettext
 from ..conf import Thresholds
 from ..constants import ALL_QUEUES, FailureKind
 from ..db.routing import format_command
-from ..formatting import format_duration, format_number
 from ..tasks.registry import task_providers
+from ..text.formatting import format_duration, format_number
 from .ages import JobWithAge, format_age
 from .counts import CappedCount
 from .demand import fetch_worker_demand_by_queue

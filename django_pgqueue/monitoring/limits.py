@@ -14,10 +14,10 @@ from django.utils.translation import gettext as _
 from ..constants import RATE_PER
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_dicts
-from ..formatting import format_number
 from ..models import LimitState
 from ..policies.limits import EFFECTIVE_LIMITS, IS_LIMIT_PAUSED
 from ..redaction import redact_secrets
+from ..text.formatting import format_number
 from .counts import count_jobs_by_limit
 from .keys import mask_limit_keys, unmask_limit_key
 

@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from ..conf import Thresholds
-from ..formatting import format_duration
+from ..text.formatting import format_duration
 from .ages import JobWithAge
 from .counts import CappedCount
 from .queues import QueueStatus, format_job_count

@@ -15,8 +15,8 @@ from django.utils.translation import gettext_lazy, ngettext
 from .. import conf
 from ..constants import ALL_QUEUES
 from ..db.sql import fetch_all
-from ..formatting import attach_units, format_number
 from ..models import Worker
+from ..text.formatting import attach_units, format_number
 from .queues import QueueStatus, format_job_count
 
 MAX_LISTED_WORKERS = 500

@@ -12,7 +12,7 @@ from django import template
 from django.http import HttpRequest
 from django.utils.html import format_html
 
-from ..formatting import format_duration, format_estimate, format_factor, format_percentage
+from ..text.formatting import format_duration, format_estimate, format_factor, format_percentage
 lazy from ..monitoring.job_story.history import JobHistoryMessageValue
 
 register = template.Library()

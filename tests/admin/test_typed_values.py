@@ -14,8 +14,8 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.running.quotas import BOOK_TURN
 from django_pgqueue.models import Job, LimitState, Schedule
 from django_pgqueue.monitoring.limits import format_rate
-from django_pgqueue.parsing import parse_rate
 from django_pgqueue.tasks.schedules import parse_schedule
+from django_pgqueue.text.parsing import parse_rate
 from tests.admin.helpers import Staff, get_form_data, get_form_errors, get_page_text
 from tests.admin.paths import JOBS, QUEUES, SCHEDULES, get_schedule_url
 from tests.admin.schedules import build_form_data, create_schedule

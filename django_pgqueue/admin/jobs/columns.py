@@ -14,8 +14,8 @@ from django.utils.translation import gettext_lazy
 
 from ...constants import CANCELLATION_KINDS, SETTLE_TASK, WAITING_STATES, FailureKind, State
 from ...db.routing import get_queue_database
-from ...formatting import format_duration, format_number, get_first_line
 from ...models import Job
+from ...text.formatting import format_duration, format_number, get_first_line
 from ..display import (
     EMPTY_VALUE,
     admin_url,

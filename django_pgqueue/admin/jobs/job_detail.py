@@ -27,7 +27,6 @@ from ...constants import (
 )
 from ...db.routing import get_queue_database
 from ...db.sql import HOLDS_UNIQUE_KEY, fetch_all
-from ...formatting import attach_units, format_duration, format_number
 from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...models.querysets import PRUNED_REFUSAL
@@ -42,6 +41,7 @@ from ...monitoring.job_story.history import (
 )
 from ...monitoring.job_story.related_jobs import PrerequisiteOrDependentList, get_dependents
 from ...monitoring.job_story.workflows import StageProgress, get_workflow_progress
+from ...text.formatting import attach_units, format_duration, format_number
 from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import admin_url, render_link, truncate

@@ -22,13 +22,13 @@ from ...constants import (
     State,
     parse_row_id,
 )
-from ...formatting import format_number
 from ...models import Answer, Failure, Job
 from ...models.event import select_postponement
 from ...models.querysets import match_workflow
 from ...monitoring.arguments import JobValueReader
 from ...monitoring.counts import STATE_INDEXES, CappedCount, count_jobs_by_state
 from ...monitoring.keys import mask_key
+from ...text.formatting import format_number
 from .. import display, timeouts
 from ..arguments import format_listed_arguments
 from ..changelist import BoundedChangeList

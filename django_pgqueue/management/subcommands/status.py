@@ -15,7 +15,6 @@ from django.utils import translation
 
 from ... import operations
 from ...constants import STATUS_TIMEOUT
-from ...formatting import format_duration, format_percentage, format_timings
 from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ...monitoring.health import OldestDatabaseSnapshot, Severity
@@ -24,6 +23,7 @@ from ...monitoring.overview import Overview, ReclaimedJob, fetch_recently_reclai
 from ...monitoring.queue_health import QueueHealth, QueueOverview
 from ...monitoring.queues import format_job_count
 from ...monitoring.workers import WorkerHealth, WorkerStatus
+from ...text.formatting import format_duration, format_percentage, format_timings
 from ..base import (
     BasePgQueueCommand,
     format_count,

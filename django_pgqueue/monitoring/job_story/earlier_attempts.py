@@ -17,7 +17,7 @@ from ...constants import (
     FailureKind,
     JobWriteKind,
 )
-from ...formatting import format_choice, format_number
+from ...text.formatting import format_choice, format_number
 from .history import (
     AttemptRecord,
     AttemptStatus,

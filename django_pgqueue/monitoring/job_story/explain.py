@@ -23,11 +23,11 @@ from ...constants import (
     FailureKind,
     State,
 )
-from ...formatting import format_duration, format_number
 from ...models import Answer, Job, Queue
 from ...models.querysets import HAS_ACTIVE_PAUSE
 from ...policies.prerequisites import find_failed_prerequisites
 from ...redaction import redact_secrets
+from ...text.formatting import format_duration, format_number
 from ..counts import OCCUPIES_LIMIT, CappedCount, count_rows
 from ..keys import mask_job_keys
 from ..limits import IS_PAUSED, LimitStatus, fetch_held_limits, fetch_limit_settings

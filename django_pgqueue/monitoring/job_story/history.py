@@ -31,7 +31,6 @@ from ...constants import (
     Verdict,
 )
 from ...db.sql import LACKS_RESULT
-from ...formatting import clamp_datetime_for_display, format_choice, format_duration, format_number
 from ...jobs.late_results import build_death_failures
 from ...models import Answer, Effect, Event, Failure, Job, Prerequisite, Queue, Rejection
 from ...models.event import POSTPONEMENT_END_EVENTS, select_postponement
@@ -45,6 +44,7 @@ from ...models.querysets import (
     HasLiveWorker,
     build_same_header_sql,
 )
+from ...text.formatting import clamp_datetime_for_display, format_choice, format_duration, format_number
 from ...tracebacks import CANCELLATION_CLASSES, MAX_TRACEBACK_CHARS, find_task_line
 
 # The number of rows read for each kind of record. The admin's lists have older failures and rejections.

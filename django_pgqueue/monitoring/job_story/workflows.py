@@ -23,11 +23,11 @@ from ...constants import (
     State,
 )
 from ...db.sql import AWAITED_STATE, fetch_all, select_ids
-from ...formatting import format_number
 from ...models import Job
 from ...models.prerequisite import IS_PRUNED_SQL
 from ...models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, JobQuerySet, match_indexed_header
 from ...policies.dependents import find_waiting_later_steps
+from ...text.formatting import format_number
 from ..counts import MAX_COUNT, STATE_INDEXES
 
 # The number of stages that are read before the job's own stage, and the number read after it.

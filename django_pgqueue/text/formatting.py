@@ -9,7 +9,7 @@ from django.utils.formats import number_format
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
-from .conf import to_local_time
+from ..conf import to_local_time
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 # The admin sets a no-break space for each request. Commands and logs would print that as an escape sequence.

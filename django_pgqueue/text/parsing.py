@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from django.utils import dateparse
 from django.utils.translation import gettext as _
 
-from .constants import RATE_COUNT, RATE_PER
+from ..constants import RATE_COUNT, RATE_PER
 
 _UNITS = {
     name: timedelta(**{unit: 1})

@@ -22,8 +22,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from django.utils.dateparse import parse_duration
 from django.utils.duration import duration_iso_string
 
-from .constants import LIMIT_SOURCE_KEY, MAX_ARGUMENT_BYTES, MIN_RESULT_BYTES
-from .exceptions import InvalidPayload, UnsupportedType
+from ..constants import LIMIT_SOURCE_KEY, MAX_ARGUMENT_BYTES, MIN_RESULT_BYTES
+from ..exceptions import InvalidPayload, UnsupportedType
 from .layouts import describe_layout, format_key, restore_layout
 from .normalization import EXTENDED_TYPES, LARGE_FLOAT, MAX_DEPTH, SURROGATE, Normalizer, SizeExceeded
 from .normalization import TYPE_TAG as TYPE_TAG

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django.utils.functional import Promise
 
-from .exceptions import InvalidPayload, UnsupportedType
+from ..exceptions import InvalidPayload, UnsupportedType
 
 EXTENDED_TYPES = (UUID, Decimal, datetime, date, time, timedelta)
 TYPE_TAG = "__pgqueue_type__"  # The key that marks a stored value of these types.

@@ -1,0 +1,1 @@
+"""The text that people type and read: durations, rates, times and numbers."""
