@@ -32,12 +32,11 @@ from django.utils.translation import gettext_lazy
 from ..constants import SHOWN_AS_RETRIED, State
 from ..db.routing import iter_queue_databases, use_database
 from ..models import Failure, Job, Rejection, Schedule
-from ..text.formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration
+from ..text.formatting import UNIT_SEPARATOR, clamp_datetime_for_display, format_duration, format_timestamp
 from .databases import DATABASE_PARAM, get_page_database
 from .page_state import get_page_state
 lazy from ..jobs.progress import get_job_progress
-lazy from ..monitoring.job_story import history
-lazy from ..monitoring.job_story.history import (
+lazy from ..monitoring.job_story.messages import (
     JobHistoryMessage,
     JobHistoryMessageValue,
     ModelObjectReference,
@@ -161,7 +160,7 @@ def build_timestamp_field(model: type[Model], name: str) -> Callable[[Model], st
 
     def render_field(row: Model) -> str:
         at = getattr(row, name)
-        return EMPTY_VALUE if at is None else render_time_element(at, history.format_timestamp(at))
+        return EMPTY_VALUE if at is None else render_time_element(at, format_timestamp(at))
 
     render_field.__name__ = name
     field = model._meta.get_field(name)
@@ -254,7 +253,7 @@ def render_job_history_message(part: JobHistoryMessageValue) -> str:
     if isinstance(part, tuple):
         return format_html_join("; ", "{}", ((render_job_history_message(each),) for each in part))
     if isinstance(part, datetime):
-        return render_time_element(part, history.format_timestamp(part))
+        return render_time_element(part, format_timestamp(part))
     if isinstance(part, ModelObjectReference):
         link = render_link(_get_object_url(part), break_at_dots(part.key))
         return format_html("{} {}", link, _render_state_badge(part.state)) if part.state else link

@@ -27,12 +27,11 @@ from ..constants import ALL_QUEUES, LIMIT_CONCURRENCY, State
 from ..db.routing import get_queue_database
 from ..db.sql import fetch_all
 from ..models import Queue
-from ..text.formatting import clamp_datetime_for_display, format_number, format_timings
+from ..text.formatting import clamp_datetime_for_display, format_number, format_timestamp, format_timings
 from . import display
 from .base import ChangeTrackingModelForm, WholeNumberField
 from .changelist import BoundedChangeList
 from .status_page import StatusPage, StatusPageAdmin, render_details
-lazy from ..monitoring.job_story.history import format_timestamp
 lazy from ..monitoring.overview import fetch_queue_overviews, is_queue_in_use
 lazy from ..monitoring.queue_health import QueueHealth, QueueOverview
 lazy from ..monitoring.queues import QueueStatus, format_job_count, queue_status

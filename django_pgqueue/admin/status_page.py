@@ -16,10 +16,10 @@ from django.utils.translation import gettext as _
 
 from ..constants import parse_row_id
 from ..db.routing import get_queue_database, iter_queue_databases
+from ..text.formatting import format_timestamp
 from . import display
 from .base import ChangeTrackingModelForm, ReadOnlyAdmin
 from .databases import get_page_database
-lazy from ..monitoring.job_story.history import format_timestamp
 lazy from ..operations.changes import select_changes
 
 HISTORY_PAGE_SIZE, MAX_HISTORY_PAGES = 100, 1_000

@@ -13,7 +13,7 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 
 from ..text.formatting import format_duration, format_estimate, format_factor, format_percentage
-lazy from ..monitoring.job_story.history import JobHistoryMessageValue
+lazy from ..monitoring.job_story.messages import JobHistoryMessageValue
 
 register = template.Library()
 

@@ -2,7 +2,7 @@
 
 import re
 from contextvars import ContextVar
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 
 from django.db.models import TextChoices
 from django.utils.formats import number_format
@@ -93,6 +93,12 @@ def clamp_datetime_for_display(moment: datetime) -> datetime:
     except OverflowError:
         return moment + timedelta(days=1 if moment.year == 1 else -1)
     return moment
+
+
+def format_timestamp(at: datetime, zone: tzinfo | None = None) -> str:
+    """Format a datetime in `zone` or the current time zone, including the zone's abbreviation."""
+    at = clamp_datetime_for_display(at)
+    return f"{at.astimezone(zone) if zone and at.tzinfo else to_local_time(at):%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 def get_first_line(message: str) -> str:

@@ -126,7 +126,7 @@ def test_deletion_stops_at_the_time_limit(
 ) -> None:
     monkeypatch.setattr("django_pgqueue.operations.transitions.BATCH_SIZE", 1)
     clock = SimpleNamespace(monotonic=time.monotonic)
-    monkeypatch.setattr("django_pgqueue.operations.transitions.time", clock)
+    monkeypatch.setattr("django_pgqueue.operations.batching.time", clock)
     monkeypatch.setattr(JobAdmin, "log_deletions", lambda *args: setattr(clock, "monotonic", lambda: 1e12))
     assert run_action(superuser_client, "delete_selected", make_job(), make_job(), post="yes") == [
         "1 job changed (1 deleted).",
@@ -176,7 +176,7 @@ def test_bulk_delete_across_pages_needs_one_confirmation(
 def test_delete_skips_and_reports_locked_job(
     superuser_client: Client, make_job: MakeJob, run_action: RunAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=10))
+    monkeypatch.setattr("django_pgqueue.operations.batching.LOCK_WAIT", timedelta(milliseconds=10))
     monkeypatch.setattr("django_pgqueue.admin.jobs.actions.LOCK_TIMEOUT", timedelta(milliseconds=10))
     held, free = make_job("ready"), make_job("ready")
     with psycopg.connect(**connection.get_connection_params()) as session:

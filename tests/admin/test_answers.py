@@ -12,8 +12,8 @@ from django_pgqueue import DoNotRetry, operations, send_answer, task
 from django_pgqueue.admin.jobs.model_admin import JobAdmin
 from django_pgqueue.constants import EMAIL_TASK
 from django_pgqueue.models import Answer, Effect, Job
-from django_pgqueue.monitoring.job_story.history import format_timestamp
 from django_pgqueue.testing import run_jobs
+from django_pgqueue.text.formatting import format_timestamp
 from tests.admin.helpers import get_page_text
 from tests.admin.paths import JOBS
 from tests.support.commands import run_jobs_command

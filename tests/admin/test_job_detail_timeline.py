@@ -12,7 +12,7 @@ from django_pgqueue import operations
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Event, Failure, Job, Rejection
-from django_pgqueue.monitoring.job_story.history import format_timestamp
+from django_pgqueue.text.formatting import format_timestamp
 from testproject import consumer
 from tests.admin.helpers import get_page_html
 from tests.admin.paths import JOBS

@@ -12,7 +12,7 @@ from django.test import Client
 
 from django_pgqueue import operations
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring.job_story.history import MAX_HISTORY_ROWS
+from django_pgqueue.monitoring.job_story.records import MAX_HISTORY_ROWS
 from django_pgqueue.worker.attempt.loader import ArgumentMismatch, postpone_job_without_matching_task
 from testproject import consumer
 from tests.admin.helpers import capture_queries, get_page_text, get_row_cells

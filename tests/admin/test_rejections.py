@@ -8,7 +8,7 @@ from django.test import Client
 from django.utils import timezone
 
 from django_pgqueue.models import Job, Rejection
-from django_pgqueue.monitoring.job_story.history import format_timestamp
+from django_pgqueue.text.formatting import format_timestamp
 from tests.admin.helpers import get_page_text, get_row_cells
 from tests.admin.paths import JOBS
 

@@ -17,7 +17,7 @@ from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
 from django_pgqueue.models import Failure, Job
 from django_pgqueue.monitoring.failures import fetch_failure_groups
-from django_pgqueue.monitoring.job_story.history import MAX_SHOWN_RELATED_JOBS
+from django_pgqueue.monitoring.job_story.records import MAX_SHOWN_RELATED_JOBS
 from django_pgqueue.monitoring.queues import queue_status
 from django_pgqueue.tracebacks import FormattedException
 from testproject import consumer

@@ -21,7 +21,7 @@ from django_pgqueue.models import (
     TaskStats,
     Worker,
 )
-from django_pgqueue.monitoring.job_story import history
+from django_pgqueue.monitoring.job_story import records
 
 MakeJob = Callable[..., Job]
 ALL_MODELS = [Failure, Job, LimitState, Queue, Rejection, Schedule, Worker]
@@ -62,7 +62,7 @@ def incident(make_job: MakeJob) -> Job:
     LimitState.objects.create(key="shop.tasks.x:1", concurrency=0)
     Worker.objects.create(id="w", host="h", pid=1, concurrency=1)
     Schedule.objects.create(name="s", task="shop.tasks.x", rule="0 3 * * *", last_job_id=job.pk)
-    many = range(history.MAX_HISTORY_ROWS + 1)  # Enough rows to truncate the history.
+    many = range(records.MAX_HISTORY_ROWS + 1)  # Enough rows to truncate the history.
     Failure.objects.bulk_create(Failure(job=job, generation=each, kind="error") for each in many)
     Event.objects.bulk_create(Event(job_id=job.pk, generation=each, kind="released") for each in many)
     Rejection.objects.bulk_create(

@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue import operations
 from django_pgqueue.models import Failure, Job, Rejection
-from django_pgqueue.monitoring.job_story.history import AttemptStatus
+from django_pgqueue.monitoring.job_story.attempts import AttemptStatus
 from testproject import consumer
 from tests.support.history import load_job_history
 from tests.support.jobs import claim_one, expire_and_reclaim, new_job, row

@@ -9,9 +9,9 @@ from django.db import connection
 from django_pgqueue import chain, get_workflow, group, operations
 from django_pgqueue.constants import FINISHED_STATES, SETTLE_TASK
 from django_pgqueue.models import Event, Job
+from django_pgqueue.operations.batching import apply_operation_in_batches
 from django_pgqueue.operations.deletion import DeleteOperation
 from django_pgqueue.operations.selection import read_selection
-from django_pgqueue.operations.transitions import apply_operation_in_batches
 from django_pgqueue.testing import run_jobs
 from tests.admin.test_workflow_actions import count_compensations, enqueue_half_finished, step, undo
 from tests.support.commands import run_jobs_command

@@ -223,7 +223,7 @@ def test_cancellation_is_marked_as_forced_only_for_running_jobs() -> None:
 def test_lock_timeout_is_reported_without_breaking_caller_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=50))
+    monkeypatch.setattr("django_pgqueue.operations.batching.LOCK_WAIT", timedelta(milliseconds=50))
     job_id = new_job()
     with session() as other, transaction.atomic():
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
@@ -437,7 +437,7 @@ def test_revoking_leases_of_instances_skips_job_that_was_claimed_again_since_it_
 
 
 def test_delete_skips_running_locked_and_referenced_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_pgqueue.operations.transitions.LOCK_WAIT", timedelta(milliseconds=10))
+    monkeypatch.setattr("django_pgqueue.operations.batching.LOCK_WAIT", timedelta(milliseconds=10))
     ready, running, held = new_job(), new_job(priority=9), new_job()
     claim_one()
     assert str(operations.delete(ready, by="anna")) == "deleted"

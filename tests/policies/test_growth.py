@@ -16,7 +16,7 @@ from django_pgqueue import DoNotRetry, chain, get_workflow, group, operations, t
 from django_pgqueue.admin.jobs import actions
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.demand import fetch_worker_demand_by_queue
-from django_pgqueue.operations import transitions, workflows
+from django_pgqueue.operations import batching, transitions, workflows
 from django_pgqueue.policies import growth
 from django_pgqueue.policies.workflows import StuckWorkflowScanner
 from django_pgqueue.testing import run_jobs
@@ -207,7 +207,7 @@ def grows_slowly() -> Any:
 
 @pytest.fixture
 def _short_lock_waits(monkeypatch) -> None:
-    monkeypatch.setattr(transitions, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
+    monkeypatch.setattr(batching, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
     monkeypatch.setattr(actions, "LOCK_TIMEOUT", timedelta(milliseconds=50))
 
 
@@ -374,7 +374,7 @@ def test_cancel_gives_up_on_a_worker_that_stalls_while_it_inserts_steps(monkeypa
         has_started.set()
         may_return.wait(60)
 
-    monkeypatch.setattr(transitions, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
+    monkeypatch.setattr(batching, "LOCK_RETRY_PERIOD", timedelta(milliseconds=50))
     monkeypatch.setattr(workflows, "MAX_GROWTH_WAIT_SECONDS", 0.05)
     workflow = get_workflow(chain(returns.s()).enqueue().workflow_id)
     task_enqueued.connect(stall)

@@ -5,7 +5,7 @@ import re
 from django.db.models import Q
 
 from django_pgqueue.monitoring.job_story.explain import JobHistory, get_job_history
-from django_pgqueue.monitoring.job_story.history import fetch_job_with_history_fields
+from django_pgqueue.monitoring.job_story.records import fetch_job_with_history_fields
 
 
 def load_job_history(

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 from ...constants import CANCELLATION_KINDS, SETTLE_TASK, WAITING_STATES, FailureKind, State
 from ...db.routing import get_queue_database
 from ...models import Job
-from ...text.formatting import format_duration, format_number, get_first_line
+from ...text.formatting import format_duration, format_number, format_timestamp, get_first_line
 from ..display import (
     EMPTY_VALUE,
     admin_url,
@@ -28,7 +28,6 @@ from ..display import (
 )
 from ..filters import AGE_SINCE
 lazy from ...jobs.progress import get_job_progress
-lazy from ...monitoring.job_story.history import format_timestamp
 lazy from ...monitoring.keys import mask_job_keys
 lazy from ...redaction import redact_secrets
 lazy from .workflows import describe_settling_job

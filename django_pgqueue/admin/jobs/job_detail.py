@@ -31,17 +31,12 @@ from ...models import Job
 from ...models.payloads import HideSensitiveArguments
 from ...models.querysets import PRUNED_REFUSAL
 from ...monitoring.arguments import JobValueReader
+from ...monitoring.job_story.attempts import AttemptRecord, AttemptStatus
 from ...monitoring.job_story.explain import JobHistory, get_job_history
-from ...monitoring.job_story.history import (
-    MAX_HISTORY_ROWS,
-    AttemptRecord,
-    AttemptStatus,
-    fetch_job_with_history_fields,
-    format_timestamp,
-)
+from ...monitoring.job_story.records import MAX_HISTORY_ROWS, fetch_job_with_history_fields
 from ...monitoring.job_story.related_jobs import PrerequisiteOrDependentList, get_dependents
 from ...monitoring.job_story.workflows import StageProgress, get_workflow_progress
-from ...text.formatting import attach_units, format_duration, format_number
+from ...text.formatting import attach_units, format_duration, format_number, format_timestamp
 from .. import display
 from ..arguments import JsonTextIfShort, format_value
 from ..display import admin_url, render_link, truncate

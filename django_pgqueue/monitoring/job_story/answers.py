@@ -21,10 +21,13 @@ from ...serialization import split_result
 from ...tasks.tenants import remove_schema_from_key
 from ..arguments import JobValueReader
 from ..keys import MAX_READ_CHARS, build_key_mask, mask_key, mask_step_names
-from .history import MAX_HISTORY_ROWS, HistoryEntry, JobHistoryMessage, build_message, get_attempt_failure
+from .attempts import get_attempt_failure
+from .messages import JobHistoryMessage, build_message
+from .records import MAX_HISTORY_ROWS
+from .timeline import HistoryEntry
 
 if TYPE_CHECKING:
-    from .history import HistoryJob, JobHistoryRecords
+    from .records import HistoryJob, JobHistoryRecords
 
 MAX_SHOWN_ANSWERS = 20
 MAX_SHOWN_VALUE_CHARS = 20_000  # A value must be read completely to be redacted, so a larger one is left out.

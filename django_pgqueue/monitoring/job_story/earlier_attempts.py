@@ -18,23 +18,20 @@ from ...constants import (
     JobWriteKind,
 )
 from ...text.formatting import format_choice, format_number
-from .history import (
+from .attempts import (
     AttemptRecord,
     AttemptStatus,
-    JobHistoryMessage,
-    JobHistoryMessageValue,
-    JobHistoryRecords,
     RejectedWriteRecord,
-    build_message,
-    describe_rejected_write_lateness,
     get_attempt_end_event,
     get_attempt_failure,
     get_events_for_claim,
-    get_failure_display_name,
 )
+from .messages import JobHistoryMessage, JobHistoryMessageValue, build_message
+from .records import JobHistoryRecords
+from .timeline import describe_rejected_write_lateness, get_failure_display_name
 
 if TYPE_CHECKING:
-    from .history import HistoryEvent
+    from .records import HistoryEvent
 
 # With more earlier attempts than this, count them by reason and describe only the last.
 MAX_LISTED_REASONS = 3

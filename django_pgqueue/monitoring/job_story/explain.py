@@ -34,23 +34,10 @@ from ..limits import IS_PAUSED, LimitStatus, fetch_held_limits, fetch_limit_sett
 from ..stalls import EXPECTED_START_DELAY
 from ..workers import fetch_workers
 from .answers import describe_missing_answers, describe_waits, fetch_shown_answers, iter_saved_work_entries
+from .attempts import AttemptRecord, build_attempts, get_attempt_failure, get_job_wait_start_time
 from .earlier_attempts import explain_repeated_claims, explain_why_job_was_requeued
-from .history import (
-    AttemptRecord,
-    HistoryEntry,
-    JobHistoryMessage,
-    JobHistoryMessageValue,
-    JobHistoryRecords,
-    ModelObjectReference,
-    build_attempts,
-    build_failure_entry,
-    build_history_entries,
-    build_message,
-    fetch_job_history_records,
-    get_attempt_failure,
-    get_failure_display_name,
-    get_job_wait_start_time,
-)
+from .messages import JobHistoryMessage, JobHistoryMessageValue, ModelObjectReference, build_message
+from .records import JobHistoryRecords, fetch_job_history_records
 from .related_jobs import (
     MAX_FETCHED_RELATED_JOBS,
     PrerequisiteOrDependentList,
@@ -59,10 +46,11 @@ from .related_jobs import (
     fetch_related_jobs,
     get_prerequisites,
 )
+from .timeline import HistoryEntry, build_failure_entry, build_history_entries, get_failure_display_name
 from .workflows import count_workflow_jobs
 
 if TYPE_CHECKING:
-    from .history import HistoryEvent, HistoryFailure, HistoryJob
+    from .records import HistoryEvent, HistoryFailure, HistoryJob
 
 # If a job has been ready for longer than this, explain why no worker has claimed it.
 EXPECTED_CLAIM_DELAY = timedelta(seconds=10)

@@ -13,10 +13,11 @@ from django.utils.translation import ngettext
 from ...constants import PARENT_JOB_HEADER, UNFINISHED_STATES, State, parse_row_id
 from ...models import Job, Prerequisite
 from ...models.querysets import SHOWN_STATE, STATE_FOR_WAITERS
-from .history import MAX_SHOWN_RELATED_JOBS, JobHistoryMessageValue, ModelObjectReference, build_message
+from .messages import JobHistoryMessageValue, ModelObjectReference, build_message
+from .records import MAX_SHOWN_RELATED_JOBS
 
 if TYPE_CHECKING:
-    from .history import HistoryJob
+    from .records import HistoryJob
 
 
 # A workflow group can be arbitrarily large, so limit the number of rows read.

@@ -12,7 +12,7 @@ from django_pgqueue.contrib.celery.conf import get_backend
 from django_pgqueue.contrib.celery.control import COMMANDS, REVOKE_BATCH_SIZE
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.failures import fetch_failure_groups
-from django_pgqueue.monitoring.job_story.history import fetch_job_with_history_fields
+from django_pgqueue.monitoring.job_story.records import fetch_job_with_history_fields
 from tests.support.leases import build_job_context
 from tests.worker.batches import succeed
 

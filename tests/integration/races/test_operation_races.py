@@ -12,7 +12,7 @@ from django_pgqueue.jobs.enqueue import enqueue
 from django_pgqueue.jobs.enqueue_request import EnqueueRequest
 from django_pgqueue.jobs.lease import Lease
 from django_pgqueue.models import Event, Job
-from django_pgqueue.operations import transitions
+from django_pgqueue.operations import batching, transitions
 from django_pgqueue.operations.selection import read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION
 from testproject import consumer
@@ -80,7 +80,7 @@ def test_manual_retry_skips_job_that_ran_again_since_it_was_selected(
     snapshots = read_queryset(Job.objects.filter(state="failed"), "default")
     assert operations.retry(lease.job_id)
     assert consumer.complete(claim_one("B")) == "accepted"
-    (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
+    (replies,) = batching.apply_operation_in_batches(RETRY_OPERATION, snapshots, by="", using="default")
     assert str(replies[lease.job_id]) == "the job has been claimed again"
     assert row(lease.job_id).state == "done"
     assert operations.retry(lease.job_id, include_done=True), (

@@ -14,7 +14,7 @@ from django.db import DatabaseError, DataError, connection, transaction
 
 from django_pgqueue import operations
 from django_pgqueue.models import Event, Job
-from django_pgqueue.operations import transitions
+from django_pgqueue.operations import batching, transitions
 from django_pgqueue.operations.selection import SelectedJob, read_queryset
 from django_pgqueue.operations.transitions import RETRY_OPERATION, JobOperation, build_cancel_operation
 from tests.support.concurrency import DatabaseThread, lock_until_awaited, session, wait_until_blocked
@@ -29,9 +29,7 @@ INSERT = "INSERT INTO django_pgqueue_job (task, unique_key) VALUES ('shop.tasks.
 def apply_to_all_jobs(operation: JobOperation, within: timedelta = timedelta(0)) -> Counter[str]:
     """Apply the operation to all jobs and count the result messages."""
     job_keys = read_queryset(Job.objects.all(), "default")
-    batches = transitions.apply_operation_in_batches(
-        operation, job_keys, by="", using="default", within=within
-    )
+    batches = batching.apply_operation_in_batches(operation, job_keys, by="", using="default", within=within)
     return Counter(reply.message for replies in batches for reply in replies.values())
 
 
@@ -95,7 +93,7 @@ def test_wait_for_a_row_is_recognized_in_any_language(context: str | None, expec
     cause.diag = SimpleNamespace(sqlstate="55P03", context=context)
     error = DatabaseError()
     error.__cause__ = cause
-    assert transitions.is_row_lock_timeout(error) is expected
+    assert batching.is_row_lock_timeout(error) is expected
 
 
 def test_retry_reports_conflict_with_concurrently_committed_key() -> None:
@@ -114,7 +112,7 @@ def test_bulk_operation_processes_locked_jobs_last() -> None:
     with session() as other:
         other.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
         batches = iter(
-            transitions.apply_operation_in_batches(
+            batching.apply_operation_in_batches(
                 build_cancel_operation(),
                 [SelectedJob(job_id, 0, was_finished=False) for job_id in (locked, *others)],
                 by="",
@@ -146,7 +144,7 @@ def test_concurrently_pruned_jobs_are_reported_as_missing() -> None:
     job_keys = [SelectedJob(job_id, 0, was_finished=False) for job_id in (*old, retained)]
     Job.objects.filter(pk=retained).update(finished_at="2200-01-01T00:00Z")
     prune_until_done(build_job_pruner(timedelta(0), timedelta(0)))
-    (replies,) = transitions.apply_operation_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
+    (replies,) = batching.apply_operation_in_batches(RETRY_OPERATION, job_keys, by="", using="default")
     assert Counter(map(str, replies.values())) == {"the job no longer exists": 3, "ready": 1}
 
 
@@ -155,9 +153,7 @@ def test_batches_commit_separately_unless_inside_transaction(
 ) -> None:
     monkeypatch.setattr(transitions, "BATCH_SIZE", 2)
     job_keys = [SelectedJob(job_id, 0, was_finished=False) for job_id in new_jobs(4)]
-    batches = transitions.apply_operation_in_batches(
-        build_cancel_operation(), job_keys, by="", using="default"
-    )
+    batches = batching.apply_operation_in_batches(build_cancel_operation(), job_keys, by="", using="default")
     next(batches)
     assert DatabaseThread(lambda: Job.objects.filter(state="cancelled").count()).result() == 2
     with transaction.atomic():
@@ -187,7 +183,7 @@ def test_command_cancels_busy_jobs_behind_a_stuck_one_and_gives_advice(capsys) -
 
 
 def test_waiting_for_locks_ends_at_the_deadline(monkeypatch) -> None:
-    monkeypatch.setattr(transitions, "LOCK_WAIT", timedelta(hours=1))
+    monkeypatch.setattr(batching, "LOCK_WAIT", timedelta(hours=1))
     new_jobs(3)
     with session() as holder:
         holder.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
@@ -197,7 +193,7 @@ def test_waiting_for_locks_ends_at_the_deadline(monkeypatch) -> None:
 
 @pytest.mark.slow
 def test_stuck_job_does_not_use_up_a_short_deadline(monkeypatch) -> None:
-    monkeypatch.setattr(transitions, "LOCK_WAIT", timedelta(minutes=1))
+    monkeypatch.setattr(batching, "LOCK_WAIT", timedelta(minutes=1))
     stuck, busy = new_jobs(2)
     with session() as holder, lock_until_awaited(busy):
         holder.execute("SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [stuck])
