@@ -83,7 +83,11 @@ _SESSION_METHODS = frozenset(
 
 
 def is_familiar_statement(statement: object) -> bool:
-    """Return whether a statement only reads or writes rows, so that it leaves no state in the session."""
+    """Return whether a statement only reads or writes rows, so that it leaves no state in the session.
+
+    A false no costs a reset, and fails the attempt with `SessionLost` where it could have reconnected. After a false
+    yes, a job that reconnects goes on without the state, and a persistent connection passes it to the next job.
+    """
     if not isinstance(statement, str):
         return False
     return (_is_familiar_sql if len(statement) > MAX_CACHED_CHARS else _is_familiar_cached_sql)(statement)

@@ -159,6 +159,8 @@ def find_queue_problems(
     no_worker_alive = not any(worker.health == WorkerHealth.ALIVE for worker in workers)
     if unserved and no_worker_alive:
         text = _("No worker is alive, and there are jobs in: %(queues)s")
+        if any(worker.health == WorkerHealth.DRAINING for worker in workers):
+            text = _("Every worker is draining, and there are jobs in: %(queues)s")
         yield Problem(
             severity=Severity.CRITICAL if late else Severity.WARNING,
             kind=NO_WORKER,
@@ -535,7 +537,7 @@ def find_overdue_schedule_problems(
     if not delays:
         names = [item.name for item in schedules if item.overdue_by == timedelta(0) and not item.error]
         if names and not has_live_worker:
-            text = _("no worker is running to compute the next run time of %(names)s") % {
+            text = _("no worker is available to compute the next run time of %(names)s") % {
                 "names": _format_name_list(names)
             }
             yield Problem(

@@ -121,6 +121,8 @@ def _describe_queue_pause(queue: QueueStatus, wildcard_status: QueueStatus | Non
 def _describe_queue_without_worker(queue: QueueStatus, workers: Sequence[WorkerStatus]) -> str:
     if any(worker.health == WorkerHealth.ALIVE for worker in workers):
         reason = _("no running worker serves this queue")
+    elif any(worker.health == WorkerHealth.DRAINING for worker in workers):
+        reason = _("every worker is draining")
     else:
         reason = _("no worker is alive")
     due = queue.ready + queue.overdue

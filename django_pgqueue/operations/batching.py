@@ -77,7 +77,11 @@ def _apply_in_transaction(
 
 
 def is_row_lock_timeout(error: BaseException) -> bool:
-    """Return whether `error` is a timeout on one row, such as an uncommitted unique key, and not on a table."""
+    """Return whether `error` is a timeout on one row, such as an uncommitted unique key, and not on a table.
+
+    Only the time depends on this. A false yes splits a batch in vain, for `MAX_BISECT_SECONDS`. After a false no, the
+    batch's jobs are tried one at a time, and those that the deadline leaves are reported as locked.
+    """
     # The server may translate the context, but every language gives the row's position, as in "(0,7)".
     context = getattr(getattr(error.__cause__, "diag", None), "context", None)
     return is_lock_timeout(error) and bool(re.search(r"\d, ?\d", context or ""))

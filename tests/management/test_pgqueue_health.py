@@ -14,6 +14,7 @@ from django.db import connections
 from django.db.models.functions import Now
 from django.test import override_settings
 
+from django_pgqueue import operations
 from django_pgqueue.conf import Thresholds
 from django_pgqueue.management.subcommands.health import Command
 from django_pgqueue.models import Job, Worker
@@ -151,3 +152,13 @@ def test_documented_thresholds_match_defaults() -> None:
     documented = re.findall(r"(\d+)\s+(\w+?)s?\s+\(`(\w+)`\)", reference)
     assert {name: int(number) * units[unit] for number, unit, name in documented} == asdict(Thresholds())
     assert set(re.findall(r"^- `(\w+)`:", reference, re.MULTILINE)) == set(PROBLEM_TITLES)
+
+
+def test_only_worker_is_reported_as_draining_until_it_is_dead() -> None:
+    create_worker("default")
+    Worker.objects.update(draining=True)
+    create_due_job("default", seconds=1)
+    assert run_health() == (1, "WARNING: Every worker is draining, and there are jobs in: default")
+    assert operations.overview().queues[0].reason.startswith("every worker is draining; 1 job")
+    Worker.objects.update(seen_at=Now() - timedelta(days=1))
+    assert run_health() == (1, "WARNING: No worker is alive, and there are jobs in: default")

@@ -216,3 +216,19 @@ def test_transactions_that_await_each_others_jobs_report_them_as_locked() -> Non
     for thread in [DatabaseThread(partial(cancel_all, job)) for job in new_jobs(2)]:
         assert thread.result()["the job's row is locked; try again"] == 1
     assert Job.objects.filter(state="cancelled").count() == 2
+
+
+@pytest.mark.usefixtures("lc_messages")
+def test_batch_is_not_split_after_a_timeout_on_a_table(monkeypatch) -> None:
+    new_jobs(4)
+    sizes, apply = [], JobOperation.apply
+
+    def record_size(operation, jobs, **options):
+        sizes.append(len(jobs))
+        return apply(operation, jobs, **options)
+
+    monkeypatch.setattr(JobOperation, "apply", record_size)
+    with session() as other:
+        other.execute("LOCK TABLE django_pgqueue_job IN SHARE MODE")
+        assert apply_to_all_jobs(build_cancel_operation()) == {"the job's row is locked; try again": 4}
+    assert sizes == [4]

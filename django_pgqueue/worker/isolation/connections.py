@@ -106,7 +106,8 @@ _job_executors: dict[ConnectionTracker, Executor] = {}  # By the tracker of the 
 class _PerJobExecutor(ThreadPoolExecutor):
     """Gives each job its own thread for the `sync_to_async()` calls, such as queries, under `asyncio.run()`.
 
-    asgiref has one such thread for the process. A timeout would cancel another job's query on its connection.
+    asgiref has one such thread for the process. A timeout would cancel another job's query on its connection. asgiref
+    has no setting for this. If it stopped reading `single_thread_executor`, jobs would silently share the thread again.
     """
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
