@@ -90,13 +90,20 @@ def render_signals() -> str:
 
 
 def render_exceptions() -> str:
+    """Name the exceptions that api.md describes, and describe the others."""
+    import django_pgqueue
     from django_pgqueue import exceptions
 
-    return format_list(
-        (f"`{name}`", get_summary(cls))
+    classes = {
+        name: cls
         for name, cls in inspect.getmembers(exceptions, inspect.isclass)
         if cls.__module__ == exceptions.__name__ and issubclass(cls, BaseException)
+    }
+    top_level = [name for name in classes if name in django_pgqueue.__all__]
+    others = format_list(
+        (f"`{name}`", get_summary(cls)) for name, cls in classes.items() if name not in top_level
     )
+    return f"- {format_names(top_level)}: See the [Python API](api.md).\n{others}"
 
 
 def render_models() -> str:

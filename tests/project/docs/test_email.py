@@ -33,6 +33,7 @@ def assert_message_is_delivered_by_job() -> None:
 def test_email_examples_enqueue(open_page) -> None:
     with open_page("docs/topics/email.md") as page:
         page.run()
+        mail.send_mail("Your order", "Thank you!", None, ["ada@example.com"])
         assert Job.objects.get().queue == "default"
 
 

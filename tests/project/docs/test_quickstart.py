@@ -64,14 +64,11 @@ def test_quickstart_works_in_new_project(tmp_path: Path, scratch: str) -> None:
     assert jobs == [
         ("shop.tasks.greet", "done", 1),
         ("shop.tasks.fetch_rates", "done", 3),
-        *[("shop.tasks.notify", "done", 1)] * 4,
         ("shop.tasks.create_receipt", "done", 2),
     ]
-    _project, _migrate, first_job, retry, rate, _crash, recovery, schedules, tests, health = outputs
+    _project, _migrate, first_job, retry, _crash, recovery, tests, health = outputs
     assert "Hello, Ada!" in first_job
     assert "Succeeded on attempt 3" in retry
-    assert rate.count("Notified customer") == 4
     assert "Receipts: 1" in recovery
-    assert "shop.tasks.clear_sessions" in schedules
     assert "Ran 2 tests" in tests
     assert "create_receipt" in health

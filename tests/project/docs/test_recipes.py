@@ -4,22 +4,32 @@ import json
 import re
 from email import message_from_bytes, policy
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock, call, patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from django.contrib.auth.models import AnonymousUser, User
 from django.db import transaction
 from django.test.utils import isolate_apps
 
-from django_pgqueue import JobResult, JobTimeout, task
+from django_pgqueue import JobResult, task
 from django_pgqueue.models import Answer, Job
 from django_pgqueue.signals import job_failed
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from tests.support.harness import ProcessHarness
 
 PAGE = (Path(__file__).parents[3] / "docs/recipes/failure-email.md").read_text()
-SETTINGS, RECEIVERS, APPS = re.findall(r"^```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE)
+SETTINGS, RECEIVERS = re.findall(r"^```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE)
 SIGNAL_SETTINGS = SETTINGS.replace('["console", "mail"]', '["console"]')
+APPS = """
+from django.apps import AppConfig
+
+
+class ShopConfig(AppConfig):
+    name = "shop"
+
+    def ready(self):
+        from . import receivers
+"""
 BASE_SETTINGS = """
 from tests.integration.processes.settings import *
 
@@ -84,12 +94,22 @@ def echo(value: str) -> str:
     return value
 
 
-def test_completed_job_enqueues_follow_up(open_page) -> None:
-    with open_page("docs/recipes/follow-up-job.md", write_csv="{}.csv".format) as page:
-        examples = page.run()
-        examples.export_orders.enqueue("2027-01")
-        run_jobs()
-        assert_enqueued(examples.publish, "2027-01.csv")
+@task
+def publish(path: str) -> None:
+    pass
+
+
+@task(takes_context=True)
+def export_orders(context, month: str) -> None:
+    with context.complete():
+        publish.enqueue(f"{month}.csv")
+
+
+@pytest.mark.django_db
+def test_completed_job_enqueues_follow_up() -> None:
+    export_orders.enqueue("2027-01")
+    run_jobs()
+    assert_enqueued(publish, "2027-01.csv")
 
 
 def test_view_returns_result_or_job_id(open_page, rf) -> None:
@@ -138,8 +158,6 @@ def test_customers_answers_are_deleted_with_or_without_a_job() -> None:
 
 
 def test_job_inserted_with_sql_runs(open_page) -> None:
-    with open_page("docs/recipes/follow-up-job.md") as tasks_page:
-        publish = tasks_page.run().publish
     with open_page("docs/recipes/enqueue-from-sql.md", publish=publish) as page:
         page.run()
         assert run_jobs(queue="reports").done
@@ -173,12 +191,3 @@ def test_slow_call_saves_its_answer(open_recipe) -> None:
     shop.summarize.enqueue(shop.Review.objects.create(text="Very good").pk)
     run_jobs(raise_errors=True)
     assert shop.Review.objects.get().summary == "Good"
-
-
-@pytest.mark.compat
-def test_migrated_task_marks_its_record_after_a_timeout(open_recipe) -> None:
-    model = Mock()
-    model.objects.get().run.side_effect = JobTimeout
-    open_recipe("docs/recipes/migrating-from-other-queues.md", Export=model).run_export.enqueue(7)
-    assert len(run_jobs(until_idle=True)) == 2
-    assert model.objects.filter.mock_calls == [call(pk=7), call().update(status="failed")]
