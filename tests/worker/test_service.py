@@ -197,13 +197,14 @@ def test_heartbeat_responds_to_request_that_arrives_as_wait_times_out(method: st
     """Between heartbeats, the thread's wait times out every second to save the progress of jobs."""
     heartbeat = Heartbeat(using="default", name="", interval_seconds=60, get_jobs=list, get_worker_row=dict)
     wakeup = heartbeat.service.wakeup
+    request = heartbeat.service.stop if method == "stop" else wakeup.set
     wait_count = 0
 
     def wait(seconds: float) -> bool:
         nonlocal wait_count
         wait_count += 1
         if wait_count == 1:
-            getattr(heartbeat, method)()  # After the timeout, but before the thread has resumed.
+            request()  # After the timeout, but before the thread has resumed.
             return False
         assert wakeup.is_set(), "The request was lost."
         return True

@@ -57,10 +57,6 @@ class SignalRelay:
             return False
         return True
 
-    def assign_next(self, child: ChildProcess) -> None:
-        """Pass the oldest unassigned outcome to an available child."""
-        child.signals.send(self.unassigned.popleft())
-
     def take_over(self, backlog: SignalBacklog, *, is_stopping: bool) -> None:
         """Handle the signals that a dead child has not sent. The pool's thread calls this without the lock."""
         unsent = backlog.pending

@@ -107,7 +107,9 @@ def test_async_job_counts_toward_concurrency_until_it_finishes(make_harness: Mak
     assert (harness.pool.free_slots, harness.ended) == (-2, [])
     harness.gate.set()
     harness.wait(lambda: harness.ended == [0, 1, 2], "all have ended, in turn")
-    harness.wait(lambda: harness.pool.free_slots == 1 and not harness.pool.is_busy, "the slot is free")
+    harness.wait(
+        lambda: harness.pool.free_slots == 1 and not harness.pool.has_jobs_in_this_process, "the slot is free"
+    )
 
 
 @pytest.mark.parametrize("body", [noop, anoop])
@@ -131,11 +133,11 @@ def test_terminating_hung_job_makes_room_for_exactly_one_more_job(make_harness: 
     assert started.wait(SECONDS)
     harness.supervisor.cancel(job, forced=True)
     harness.pool.terminate(job)
-    assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
+    assert (harness.pool.free_slots, harness.pool.has_jobs_in_this_process) == (1, True)
 
     harness.run(noop)
     harness.gate.set()
-    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
+    harness.wait(lambda: not harness.pool.has_jobs_in_this_process, "the abandoned job has returned")
     assert (harness.pool.free_slots, harness.ended) == (1, [0, 1])
     assert harness.wait_for_results(job) == ["cancelled"]
 
@@ -155,11 +157,11 @@ def test_terminating_hung_async_job_makes_room_for_the_next_job(make_harness: Ma
     (job,) = harness.submit(ignore_cancellation)
     assert started.wait(SECONDS)
     harness.supervisor.cancel(job, forced=True)
-    assert (harness.pool.free_slots, harness.pool.is_busy) == (1, True)
+    assert (harness.pool.free_slots, harness.pool.has_jobs_in_this_process) == (1, True)
     assert stubborn.wait(SECONDS)
     harness.run(anoop)
     harness.gate.set()
-    harness.wait(lambda: not harness.pool.is_busy, "the coroutine has returned")
+    harness.wait(lambda: not harness.pool.has_jobs_in_this_process, "the coroutine has returned")
     assert (harness.pool.free_slots, harness.ended) == (1, [0, 1])
     assert harness.wait_for_results(job) == ["cancelled"]
 
@@ -192,7 +194,7 @@ def test_pool_can_be_stopped_after_failing_to_start_a_thread(
     harness.supervisor.cancel(job, forced=True)
     harness.gate.set()
     harness.pool.stop(timeout=1)
-    harness.wait(lambda: not harness.pool.is_busy, "the abandoned job has returned")
+    harness.wait(lambda: not harness.pool.has_jobs_in_this_process, "the abandoned job has returned")
 
 
 def test_unstarted_jobs_removed_from_pool_do_not_run(make_harness: MakeHarness) -> None:
@@ -365,6 +367,6 @@ def test_job_whose_start_returns_too_late_never_runs_and_is_not_blamed(
     assert (harness.wait_for_results(job), harness.pool.get_stuck_tasks()) == (["released"], [])
     harness.run(noop)
     harness.gate.set()
-    harness.wait(lambda: not harness.pool.is_busy, "the old thread has exited")
+    harness.wait(lambda: not harness.pool.has_jobs_in_this_process, "the old thread has exited")
     events = [record.event for record in caplog.records if record.name == "django_pgqueue"]
     assert (calls, events) == ([], ["statement_stuck"])
