@@ -69,7 +69,7 @@ def test_idle_worker_divides_its_slots_between_more_new_queues_than_slots() -> N
         worker.finish(queue, SHORT)
     Job.objects.ready().delete()
     fill(*"abcdefgh")
-    worker.claimer.request_claim(settings_changed=True)
+    worker.claimer.handle_new_jobs("")
     assert len(set(worker.claim())) == 3
 
 

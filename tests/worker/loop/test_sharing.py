@@ -219,7 +219,7 @@ def start_rate_beside(
     worker.limits.request_unblock_check(["key"], is_new=True)
     assert set(worker.claim()) == {"rate"}
     fill(*neighbors)
-    worker.claimer.request_claim(settings_changed=True)
+    worker.claimer.handle_new_jobs("")
     with mock.patch.object(rates, "MAX_KEPT_SECONDS", 0):
         worker.claim()
         for queue in neighbors:
@@ -351,7 +351,7 @@ def test_kept_slot_goes_to_a_job_that_another_worker_has_unblocked(clock: Clock)
     worker = start_rate_beside("slow")
     worker.claim()
     worker.finish("slow", LONG)
-    worker.claimer.request_claim(settings_changed=True)  # This lookup finds no job in the rate's queue.
+    worker.claimer.handle_new_jobs("")  # This lookup finds no job in the rate's queue.
     assert worker.claim() == ["slow"]
     clock.advance(INTERVAL)
     with transaction.atomic():
