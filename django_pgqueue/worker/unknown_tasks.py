@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 
 from django.db import OperationalError
 
@@ -148,7 +149,7 @@ class UnknownTaskSweeper:
         if find_runnable(limit=1):
             watched.untried_since = min(watched.untried_since, time.monotonic())
             if watched.is_imported or time.monotonic() >= watched.untried_since + UNTRIED_SECONDS:
-                for ids in _split(find_runnable(), BATCH_SIZE):
+                for ids in batched(find_runnable(), BATCH_SIZE, strict=False):
                     self._announce(self._jobs.bring_back(task, ids, ends_postponement=True))
                     yield
                 return
@@ -166,7 +167,7 @@ class UnknownTaskSweeper:
             yield
 
     def _set_aside(self, task: str, failure: ImportFailure) -> Iterator[None]:
-        for ids in _split(self._jobs.find_due(task), BATCH_SIZE):
+        for ids in batched(self._jobs.find_due(task), BATCH_SIZE, strict=False):
             self._check_limits(self._jobs.set_aside(task, ids, reason=failure.reason))
             yield
 
@@ -180,7 +181,7 @@ class UnknownTaskSweeper:
         )
         error = add_missing_task_advice(failure.error, JOB_ID_PLACEHOLDER, grace=grace, using=using)
         is_logged = False
-        for ids in _split(overdue, BATCH_SIZE):
+        for ids in batched(overdue, BATCH_SIZE, strict=False):
             jobs = self._jobs.fail(task, ids, waited=waited, error=error)
             if jobs and not is_logged:
                 is_logged = True
@@ -188,7 +189,7 @@ class UnknownTaskSweeper:
             self._stats.record_terminated_jobs(jobs)
             self._check_limits(jobs)
             if needs_job_finished_signals(State.FAILED):
-                for part in _split(jobs, SIGNAL_BATCH_SIZE):
+                for part in batched(jobs, SIGNAL_BATCH_SIZE, strict=False):
                     self._reporter.send(partial(send_batch_failure_signals, part, failure.error, using=using))
             update_dependents_and_report_cancellations(jobs, using=using)
             yield
@@ -207,10 +208,6 @@ class UnknownTaskSweeper:
     def _check_limits(self, jobs: Sequence[MovedJob | JobEndedByQueue]) -> None:
         if keys := {job.limit_key for job in jobs if job.limit_key is not None}:
             self._on_limit_capacity(list(keys))
-
-
-def _split[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def _log_failures(task: str, count: int, failure: ImportFailure) -> None:
