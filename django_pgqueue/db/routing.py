@@ -4,21 +4,17 @@ A project can run an independent queue in each of several databases, so a job ID
 The *selected* database resolves such IDs. `use_database()` selects one, as do workers and the admin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.models import Model
 
 from ..conf import Options, get_configured_database_alias, is_databases_option_set, iter_valid_backend_options
-
-if TYPE_CHECKING:
-    from django.db.models import Model
 
 SELECTED_DATABASE: ContextVar[str | None] = ContextVar("django_pgqueue_database", default=None)
 

@@ -1,11 +1,9 @@
 """Find the project's Celery app and the queue's backend, and name the parts of a Celery job."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from math import inf, nan
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -15,9 +13,7 @@ from ...conf import backend_aliases
 from ...tasks.limits import get_default_rate_limit_burst
 from ...tasks.registry import discover_tasks
 from . import internals
-
-if TYPE_CHECKING:
-    from ...backend import PgQueueBackend
+lazy from ...backend import PgQueueBackend
 
 TRANSPORT_PATH = "django_pgqueue.contrib.celery:Transport"
 URL_SCHEME = "pgqueue"

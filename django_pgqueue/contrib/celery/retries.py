@@ -3,11 +3,9 @@
 The new job holds them itself, because the earlier job can be pruned before the retry is due.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import transaction
 
@@ -23,9 +21,7 @@ from .arguments import bind_arguments
 from .conf import get_backend
 from .fencing import CURRENT_ATTEMPT
 from .messages import decode_message, open_message
-
-if TYPE_CHECKING:
-    from .attempt import CeleryAttempt
+lazy from .attempt import CeleryAttempt
 
 
 def insert_job(request: EnqueueRequest, using: str) -> None:

@@ -6,12 +6,9 @@ that child. Each child's `SignalBacklog` tracks what it has yet to send, and not
 This module runs in the parent. Callers hold the pool's lock, unless a method says otherwise.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from ...constants import State
 from ...jobs.lease import LeaseKey
@@ -19,9 +16,7 @@ from ...jobs.outcomes import OutcomeSaveResult
 from ...jobs.reporting import needs_job_finished_signals
 from ...log import log_extra, logger
 from . import ipc
-
-if TYPE_CHECKING:
-    from .child_process import ChildProcess
+lazy from .child_process import ChildProcess
 
 # How long one job's signal receivers may take before their child is replaced, and from then until it is killed.
 SLOW_RECEIVER_SECONDS = 60.0
