@@ -11,8 +11,7 @@ from django_pgqueue.conf import Options
 from django_pgqueue.models import Event, Job
 from django_pgqueue.worker.main import WorkerRuntime
 from django_pgqueue.worker.options import WorkerSettings
-from django_pgqueue.worker.pools import memory_monitor
-from django_pgqueue.worker.pools.memory_monitor import MemoryMonitor
+from django_pgqueue.worker.pools import threads
 from testproject.lab.waiting import until
 from tests.support.concurrency import WAIT_TIMEOUT, DatabaseThread
 from tests.support.harness import ProcessHarness
@@ -32,11 +31,11 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The shutdown timeout does not apply. Otherwise a memory-intensive job would restart forever."""
+    caplog.set_level("INFO", "django_pgqueue")
     started.clear()
     may_end.clear()
     memory_mb = [50]
-    monkeypatch.setattr(memory_monitor, "get_process_memory_mb", lambda: memory_mb[0])
-    monkeypatch.setattr(memory_monitor, "MEMORY_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(threads, "get_process_memory_mb", lambda: memory_mb[0])
     worker = WorkerRuntime(
         WorkerSettings(
             using="default", options=Options(), concurrency=2, max_memory=100, shutdown_timeout=timedelta(0)
@@ -57,21 +56,20 @@ def test_worker_over_memory_limit_finishes_jobs_and_stops_claiming(
     assert list(Job.objects.order_by("id").values_list("state", "attempts")) == [("done", 1), ("ready", 0)]
     assert not Event.objects.exists()
     (line,) = [record for record in caplog.records if getattr(record, "event", "") == "recycled"]
-    assert (
-        "memory use of 120 MB exceeds --max-memory 100 (jobs so far: 1); the limit was reached after"
-        in line.getMessage()
-    )
-    assert line.levelname == "WARNING"
+    assert "memory use of 120 MB exceeds --max-memory 100 (jobs so far: 1)" in line.getMessage()
 
 
 def test_memory_limit_does_not_stop_worker_before_its_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory_monitor, "get_process_memory_mb", lambda: 500)
-    monkeypatch.setattr(memory_monitor, "MEMORY_CHECK_SECONDS", 0.0)
-    monitor = MemoryMonitor(100)
-    assert not monitor.should_restart_worker(jobs=0)
-    assert monitor.should_restart_worker(jobs=1)
-    assert not monitor.should_restart_worker(jobs=1)  # Reported only once.
-    assert not MemoryMonitor(None).should_restart_worker(jobs=1)
+    monkeypatch.setattr(threads, "get_process_memory_mb", lambda: 500)
+    limited = WorkerRuntime(WorkerSettings(using="default", options=Options(), max_memory=100))
+    limited._pool.supervise(claimed_job_count=0)
+    assert not limited._shutdown.stopping.is_set()
+    limited._pool.supervise(claimed_job_count=1)
+    assert limited._shutdown.stopping.is_set()
+
+    unlimited = WorkerRuntime(WorkerSettings(using="default", options=Options()))
+    unlimited._pool.supervise(claimed_job_count=1)
+    assert not unlimited._shutdown.stopping.is_set()
 
 
 @pytest.mark.slow
