@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar
 
 import celery
 import django
@@ -52,14 +52,6 @@ class Channel(virtual.Channel):
     # The unread replies by queue. Celery sends a command and reads its replies on different channels.
     _replies: ClassVar[defaultdict[str, deque[RawMessage]]] = defaultdict(deque)
     _reply_consumer: tuple[str, Callable[[Any], object]] | None = None
-
-    @property
-    def client(self) -> NoReturn:
-        """Raise AttributeError with advice, for code that expects the Redis client of kombu's Redis channel."""
-        raise AttributeError(
-            "The channel has no Redis client, because Celery's broker is django_pgqueue. To count the tasks that are"
-            " waiting in a queue, use `channel.queue_declare(name, passive=True).message_count`."
-        )
 
     def basic_publish(self, message: RawMessage, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Insert a task message as a job, or carry out a remote control command."""

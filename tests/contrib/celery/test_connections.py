@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from .harness import Client, ClientError, Site
+from .harness import Client, Site
 
 pytestmark = pytest.mark.slow
 
@@ -60,15 +60,11 @@ def test_declaring_a_queue_counts_its_jobs_but_sending_does_not(new_site) -> Non
     assert site.run(declared) == (3, ("celery", 3, 0))
 
 
-def test_asking_for_the_redis_client_names_the_alternative(site) -> None:
+def test_passive_declaration_counts_the_waiting_jobs(site) -> None:
     site.run("channel = app.connection().channel()")
-    assert not site.run("hasattr(channel, 'client')")
-    with pytest.raises(ClientError, match=r"queue_declare\(name, passive=True\)\.message_count") as raised:
-        site.run("channel.client")
-
     name = site.run("name = add.apply_async([1, 2], queue='unserved') and 'unserved'; name")
     waiting = site.sql("SELECT 1 FROM django_pgqueue_job WHERE queue = %s AND state = 'ready'", name)
-    assert site.run(str(raised.value).split("`")[-2]) == len(waiting) > 0
+    assert site.run("channel.queue_declare(name, passive=True).message_count") == len(waiting) > 0
 
 
 def test_pool_size_does_not_limit_tasks_without_queries(new_site, key: str) -> None:
