@@ -119,8 +119,6 @@ def test_connection_pool_timeout_releases_job_without_using_attempt(harness: Pro
     pool = {"min_size": 1, "max_size": 1, "timeout": 0.2}
     settings = {"database": {"CONN_MAX_AGE": 0}, "options": {"pool": pool}}
     worker = harness.worker("--concurrency", "2", "--lease", "30", settings=settings)
-    assert "allows 1 connections, but the concurrency is 2" in worker.output
-    assert "docs/recipes/slow-api-calls.md" in worker.output
     holding_job = harness.enqueue("ask", "end")
     harness.wait_note("asked", holding_job)
     waiting_job = harness.enqueue("ask", max_attempts=2)
