@@ -198,7 +198,7 @@ def run(prepare_job_statements: None, monkeypatch: pytest.MonkeyPatch) -> Iterat
         until(lambda: not Job.objects.unfinished().exists(), f"{job_task.name} is done", within=WAIT_TIMEOUT)
 
     yield run
-    worker.stop()
+    worker._shutdown.request()
     assert running.result() == 0
 
 

@@ -76,7 +76,7 @@ def test_drained_worker_finishes_running_job_and_exits_without_claiming(
         finally:
             GATE.set()
             if not Worker.objects.filter(drain_requested_at__isnull=False).exists():
-                worker.stop()
+                worker._shutdown.request()
         assert running.result() == 0
     assert (Job.objects.get(pk=held.id).state, Job.objects.get(pk=later.id).state) == ("done", "ready")
     assert not Worker.objects.exists()

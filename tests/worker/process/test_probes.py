@@ -57,7 +57,7 @@ def start(monkeypatch: pytest.MonkeyPatch, transactional_db: None) -> Iterator[S
 
     yield start
     for worker, thread in running:
-        worker.stop()
+        worker._shutdown.request()
         assert thread.result() == 0
 
 
@@ -101,7 +101,7 @@ def test_documented_health_probes_detect_stuck_worker_main_loop(start: Start, tm
     until(lambda: http_get(live)[0] == 200, "the loop has recovered", within=WAIT_TIMEOUT)
     until(lambda: file_probe_passes(file), "the health file is updated", within=WAIT_TIMEOUT)
 
-    worker.stop()
+    worker._shutdown.request()
     until(lambda: not file.exists(), "the file is gone with the worker", within=WAIT_TIMEOUT)
     assert not file_probe_passes(file)
 
