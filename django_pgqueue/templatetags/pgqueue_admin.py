@@ -10,7 +10,6 @@ from typing import Any
 
 from django import template
 from django.http import HttpRequest
-from django.utils.html import format_html
 
 from ..text.formatting import format_duration, format_estimate, format_factor, format_percentage
 lazy from ..monitoring.job_story.messages import JobHistoryMessageValue
@@ -40,20 +39,6 @@ def render_job_history_message(message: JobHistoryMessageValue) -> str:
     from ..admin import display
 
     return display.render_job_history_message(message)
-
-
-@register.simple_tag(takes_context=True)
-def nonce_attribute(context: template.Context) -> str:
-    """Render the `nonce` attribute for a Content Security Policy, if the project's context processor provides one."""
-    nonce = context.get("csp_nonce")  # Django's lazy nonce is false until it is first used.
-    return "" if nonce is None else format_html('nonce="{}"', nonce)
-
-
-@register.simple_tag(takes_context=True)
-def media_with_nonce(context: template.Context, media: Any) -> Any:
-    """Render a `Media` object with the nonce."""
-    nonce = context.get("csp_nonce")
-    return media if nonce is None else media.render(attrs={"nonce": nonce})
 
 
 @register.simple_tag
