@@ -161,17 +161,6 @@ def build_queue(overview: QueueOverview) -> QueueRow:
     return queue
 
 
-class AccessibleSplitDateTime(AdminSplitDateTime):
-    """Django's split date and time widget, with ARIA labels for screen readers."""
-
-    def get_context(self, name: str, value: Any, attrs: Any) -> dict[str, Any]:
-        """Add an `aria-label` attribute to the date input and the time input."""
-        context: dict[str, Any] = super().get_context(name, value, attrs)
-        for part, label in zip(context["widget"]["subwidgets"], ("date_label", "time_label"), strict=True):
-            part["attrs"]["aria-label"] = context[label]
-        return context
-
-
 class QueueForm(ChangeTrackingModelForm):
     """The form for pausing a queue and setting its concurrency limit."""
 
@@ -183,7 +172,7 @@ class QueueForm(ChangeTrackingModelForm):
     resume_at = forms.SplitDateTimeField(
         label=gettext_lazy("Resume at"),
         required=False,
-        widget=AccessibleSplitDateTime,
+        widget=AdminSplitDateTime,
         help_text=gettext_lazy("Leave blank to pause the queue until it is resumed manually."),
     )
     concurrency = WholeNumberField(
