@@ -171,17 +171,21 @@ class IdFilter(ChoiceFilter):
     The filter appears only while the query string contains an ID.
     """
 
-    def get_id(self) -> int | None:
-        """Return the ID, or None if it is absent. An invalid ID raises `IncorrectLookupParameters`."""
+    def match(self, pk: int) -> Q:
+        """Return the condition for the rows that the ID selects."""
+        return Q((self.column, pk))
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Filter by the ID, if there is one. An invalid ID raises `IncorrectLookupParameters`."""
         value = self.value()
         if value is None:
-            return None
+            return queryset
         pk = parse_row_id(str(value).strip())
         if pk is None:
             raise IncorrectLookupParameters(
                 f"The filter {self.parameter_name!r} requires a numeric ID, not {value[:50]!r}"
             )
-        return pk
+        return queryset.filter(self.match(pk))
 
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> list[tuple[str, str]]:
         """Return the ID from the query string as the only choice."""
@@ -194,11 +198,7 @@ class JobIdFilter(IdFilter):
 
     title = _("job")
     parameter_name = "job"
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the records that belong to the selected job."""
-        pk = self.get_id()
-        return queryset if pk is None else queryset.filter(job_id=pk)
+    column = "job_id"
 
 
 class ParentJobFilter(IdFilter):
@@ -207,10 +207,9 @@ class ParentJobFilter(IdFilter):
     title = _("enqueued by")
     parameter_name = "parent"
 
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs that the selected job has enqueued."""
-        pk = self.get_id()
-        return queryset if pk is None else queryset.filter(match_indexed_header(PARENT_JOB_HEADER, pk))
+    def match(self, pk: int) -> Q:
+        """Match the jobs that the selected job has enqueued."""
+        return match_indexed_header(PARENT_JOB_HEADER, pk)
 
 
 class WorkflowFilter(IdFilter):
@@ -219,10 +218,9 @@ class WorkflowFilter(IdFilter):
     title = _("workflow")
     parameter_name = "workflow"
 
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs of the selected workflow."""
-        pk = self.get_id()
-        return queryset if pk is None else queryset.filter(match_workflow(pk))
+    def match(self, pk: int) -> Q:
+        """Match the jobs of the selected workflow."""
+        return match_workflow(pk)
 
 
 class PaginationCursorFilter(IdFilter):
@@ -230,11 +228,7 @@ class PaginationCursorFilter(IdFilter):
 
     title = _("before ID")
     parameter_name = BEFORE_PARAM
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the rows whose ID is lower than the `before` query parameter, if it is given."""
-        pk = self.get_id()
-        return queryset if pk is None else queryset.filter(pk__lt=pk)
+    column = "pk__lt"
 
 
 class StateFilter(ChoiceFilter):
