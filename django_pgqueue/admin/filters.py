@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -55,10 +55,12 @@ class ChoiceFilter(admin.SimpleListFilter):
     Attributes:
         column: The field's name, if it differs from `parameter_name`.
         options: The values and labels to offer. Without any, the filter appears only while it has a value.
+        conditions: The condition of each option, if the filter compares no field. Other values are then ignored.
     """
 
     column = ""
     options: Sequence[tuple[str, Any]] = ()
+    conditions: Mapping[str, Q] = {}
 
     def lookups(self, request: HttpRequest, model_admin: admin.ModelAdmin[Any]) -> Sequence[tuple[str, Any]]:
         """Return the options, or else the selected value as the only choice."""
@@ -67,6 +69,8 @@ class ChoiceFilter(admin.SimpleListFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Filter by the selected value."""
         value = self.value()
+        if value and self.conditions:
+            return queryset.filter(self.conditions.get(value, Q()))
         return queryset.filter(Q(**{self.column or str(self.parameter_name): value})) if value else queryset
 
     def choices(self, changelist: ChangeList) -> Iterator[Any]:
@@ -152,17 +156,12 @@ class LastExceptionFilter(ChoiceFilter):
 
 
 class CreationTimeFilter(ChoiceFilter):
-    """Filter records to those created in the last hour, day or week."""
+    """Filter records to those created in the last hour, day or week, according to the database clock."""
 
     title = _("time")
     parameter_name = PERIOD_PARAM
     options = [(name, text) for name, (_span, text) in PERIODS.items()]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the records created within the selected period, according to the database clock."""
-        if self.value() not in PERIODS:
-            return queryset
-        return queryset.filter(created_at__gt=Now() - PERIODS[str(self.value())][0])
+    conditions = {name: Q(created_at__gt=Now() - span) for name, (span, _text) in PERIODS.items()}
 
 
 class IdFilter(ChoiceFilter):
@@ -365,10 +364,7 @@ class ClaimedMoreThanOnceFilter(ChoiceFilter):
     title = _("claimed")
     parameter_name = "ran"
     options = [("more-than-once", _("more than once"))]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs that were claimed more than once, if the filter is active."""
-        return queryset.filter(generation__gt=1) if self.value() else queryset
+    conditions = {"more-than-once": Q(generation__gt=1)}
 
 
 class AwaitsAnswerFilter(ChoiceFilter):
@@ -377,11 +373,4 @@ class AwaitsAnswerFilter(ChoiceFilter):
     title = _("waiting")
     parameter_name = "waiting"
     options = [("answer", _("for an answer"))]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the jobs that wait for an answer, if the filter is active."""
-        return (
-            queryset.filter(state=State.SCHEDULED, answer_deadline__isnull=False)
-            if self.value()
-            else queryset
-        )
+    conditions = {"answer": Q(state=State.SCHEDULED, answer_deadline__isnull=False)}

@@ -203,14 +203,7 @@ class HasOverrideFilter(ChoiceFilter):
     title = gettext_lazy("overrides")
     parameter_name = "numbers"
     options = [("set", gettext_lazy("overridden"))]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the limits with at least one override, if the filter is active."""
-        if self.value() != "set":
-            return queryset
-        return queryset.filter(
-            Q(*((f"{name}__isnull", False) for name in LimitState.OVERRIDE_FIELDS), _connector=Q.OR)
-        )
+    conditions = {"set": ~Q(*((name, None) for name in LimitState.OVERRIDE_FIELDS))}
 
 
 class RateField(forms.Field):
