@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from django.db.models import TextChoices
@@ -19,6 +19,7 @@ from ...constants import (
     State,
     Verdict,
 )
+from ...models import Rejection
 from ...models.event import POSTPONEMENT_END_EVENTS
 from .records import JobHistoryRecords
 
@@ -49,16 +50,6 @@ class AttemptStatus(TextChoices):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RejectedWriteRecord:
-    """A worker's database write that was rejected because the worker no longer owned the job."""
-
-    created_at: datetime
-    action: str
-    verdict: str
-    late_by: timedelta | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptRecord:
     """One attempt to run a job, from the worker's claim to the outcome.
 
@@ -73,7 +64,7 @@ class AttemptRecord:
     waited_since: datetime | None
     claimed_at: datetime | None
     ended_at: datetime | None
-    rejections: tuple[RejectedWriteRecord, ...] = ()
+    rejections: tuple[Rejection, ...] = ()
     postponed_since: int | None = None
 
     @property
@@ -172,9 +163,7 @@ def _build_attempt(records: JobHistoryRecords, generation: int, worker: str | No
         claimed_at=next(filter(None, _iter_candidate_claim_times(records, generation)), None),
         ended_at=ended_at,
         rejections=tuple(
-            RejectedWriteRecord(
-                created_at=item.created_at, action=item.action, verdict=item.verdict, late_by=item.late_by
-            )
+            item
             for item in records.rejections
             if item.generation == generation
             # A failover can reuse a generation. Such a rejection belongs to the claim that the failover lost.

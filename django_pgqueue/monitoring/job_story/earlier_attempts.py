@@ -17,11 +17,11 @@ from ...constants import (
     FailureKind,
     JobWriteKind,
 )
+from ...models import Rejection
 from ...text.formatting import format_choice, format_number
 from .attempts import (
     AttemptRecord,
     AttemptStatus,
-    RejectedWriteRecord,
     get_attempt_end_event,
     get_attempt_failure,
     get_events_for_claim,
@@ -260,7 +260,7 @@ def _get_event_template_values(event: HistoryEvent) -> dict[str, str | datetime]
     }
 
 
-def _get_most_relevant_rejected_write(attempt: AttemptRecord) -> RejectedWriteRecord | None:
+def _get_most_relevant_rejected_write(attempt: AttemptRecord) -> Rejection | None:
     """Choose which of an attempt's rejected database writes to mention in the job's summary.
 
     Prefer the write that tried to mark the job as done or failed. Otherwise, return the first rejected write,
@@ -272,7 +272,7 @@ def _get_most_relevant_rejected_write(attempt: AttemptRecord) -> RejectedWriteRe
     return next(iter(rejected_outcomes or attempt.rejections), None)
 
 
-def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: AttemptRecord) -> JobHistoryMessage:
+def _describe_rejected_write(rejection: Rejection, attempt: AttemptRecord) -> JobHistoryMessage:
     templates: dict[str, str] = {
         JobWriteKind.COMPLETE: _("its completion by {worker} was rejected {later}"),
         JobWriteKind.FAIL: _("its failure report by {worker} was rejected {later}"),
@@ -287,7 +287,7 @@ def _describe_rejected_write(rejection: RejectedWriteRecord, attempt: AttemptRec
 
 
 def _summarize_rejected_writes(
-    rejections: Sequence[tuple[RejectedWriteRecord, AttemptRecord]],
+    rejections: Sequence[tuple[Rejection, AttemptRecord]],
 ) -> JobHistoryMessage:
     rejection, attempt = max(rejections, key=lambda each: each[0].created_at)
     template = (
