@@ -79,13 +79,14 @@ def admin_url(page: str, /, *args: Any, **query: Any) -> str:
     model, _underscore, view = page.partition("_")
     if view in ("changelist", "change") and not current_user_can_view(model):
         return ""
-    if not is_model_registered(model):
-        return ""
     row, others = [quote(str(arg)) for arg in args[:1]], [str(arg) for arg in args[1:]]
-    url = reverse(
-        f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=get_current_admin_site_name()
-    )
-    if (request := _request.get()) and (alias := get_page_database(request)):
+    request = _request.get()
+    site = getattr(request, "current_app", None)
+    try:
+        url = reverse(f"admin:django_pgqueue_{page}", args=[*row, *others], current_app=site)
+    except NoReverseMatch:
+        return ""
+    if request and (alias := get_page_database(request)):
         query[DATABASE_PARAM] = alias
     return f"{url}?{urlencode(query)}" if query else url
 
@@ -303,11 +304,6 @@ def with_request_tracking_and_id_check(
     return wrapper
 
 
-def get_current_admin_site_name() -> str | None:
-    """Return the name of the current admin site, or None outside an admin request."""
-    return getattr(_request.get(), "current_app", None)
-
-
 def current_user_can_view(model: str) -> bool:
     """Return whether the current admin user may view the named model, such as "job".
 
@@ -366,12 +362,3 @@ def _get_model_admins(model: str, request: HttpRequest) -> list[admin.ModelAdmin
 def can_view_all(model: str, request: HttpRequest | None = None) -> bool:
     """Return whether the user may view the named model, and its admin hides none of the rows."""
     return not match_visible(model, request)
-
-
-def is_model_registered(model: str) -> bool:
-    """Return whether the model is registered with the current admin site."""
-    try:
-        reverse(f"admin:django_pgqueue_{model}_changelist", current_app=get_current_admin_site_name())
-    except NoReverseMatch:
-        return False
-    return True
