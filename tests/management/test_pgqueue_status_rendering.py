@@ -55,14 +55,4 @@ def test_names_are_not_broken_at_any_width() -> None:
 def test_colours_do_not_change_the_layout(width: int) -> None:
     output = render_report_sections([TABLE], width, make_style("dark"))
     assert COLOUR.sub("", output) == render_report_sections([TABLE], width)
-    assert "\x1b[31;1mbusy     stuck" in output
-    assert "\nreports " in output
-
-
-def test_row_is_coloured_by_its_state_and_not_by_its_name() -> None:
-    style = make_style("dark")
-    problems = StatusReportSection(heading="1 problem", rows=[("warning", "text")])
-    queues = StatusReportSection(heading="QUEUES", header=("QUEUE", "STATE"), rows=[("stuck", "idle")])
-    lines = render_report_sections([problems, queues], 80, style).splitlines()
-    assert style.WARNING("warning  text") in lines
-    assert "stuck  idle" in lines
+    assert output.startswith(make_style("dark").MIGRATE_LABEL("HEADING"))

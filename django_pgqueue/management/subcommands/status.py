@@ -17,7 +17,7 @@ from ... import operations
 from ...constants import STATUS_TIMEOUT
 from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
-from ...monitoring.health import OldestDatabaseSnapshot, Severity
+from ...monitoring.health import OldestDatabaseSnapshot
 from ...monitoring.limits import IS_PAUSED, MAY_BE_IN_DEBT, LimitStatus, fetch_held_limits
 from ...monitoring.overview import Overview, ReclaimedJob, fetch_recently_reclaimed_jobs
 from ...monitoring.queue_health import QueueHealth, QueueOverview
@@ -365,17 +365,6 @@ def _truncate_rows(rows: Sequence[tuple[str, ...]], limit: int) -> list[tuple[st
 COLUMN_GAP = 2
 # Only the last column of a table is wrapped.
 MIN_LAST_COLUMN_WIDTH = 20
-# The role in Django's colour palette for rows in each state.
-STYLE_ROLES = {
-    Severity.CRITICAL: "ERROR",
-    Severity.WARNING: "WARNING",
-    QueueHealth.UNSERVED: "ERROR",
-    QueueHealth.STUCK: "ERROR",
-    QueueHealth.BEHIND: "WARNING",
-    QueueHealth.PAUSED: "WARNING",
-    WorkerHealth.DRAINING: "WARNING",
-    WorkerHealth.DEAD: "ERROR",
-}
 
 
 def _get_output_width() -> int:
@@ -388,7 +377,7 @@ def render_report_sections(
 ) -> str:
     """Render the sections as text wrapped to `width` columns.
 
-    If `style` is given, headings and rows that need attention are coloured.
+    If `style` is given, the headings are coloured.
     """
     style = style or no_style()
     lines: list[str] = []
@@ -396,10 +385,8 @@ def render_report_sections(
         lines += ["", *map(style.MIGRATE_LABEL, _wrap_line(section.heading, width, indent=2))]
         for rows in _split_table_to_fit_width(section, width):
             indent = sum(max(map(len, column)) + COLUMN_GAP for column in [*zip(*rows, strict=True)][:-1])
-            for line, role in zip(format_table(rows), _get_row_color_styles(section), strict=True):
-                # Wrap first, because escape sequences would count towards the width.
-                wrapped = _wrap_line(line, width, indent=indent)
-                lines += map(getattr(style, role), wrapped) if role else wrapped
+            for line in format_table(rows):
+                lines += _wrap_line(line, width, indent=indent)
     return "\n".join(lines[1:])
 
 
@@ -413,18 +400,6 @@ def _wrap_line(line: str, width: int, *, indent: int) -> list[str]:
         break_long_words=False,
         break_on_hyphens=False,
     ) or [line]
-
-
-def _get_row_color_styles(section: StatusReportSection) -> list[str | None]:
-    """Return the name of the Django color style, such as "ERROR", for each row of a table.
-
-    The entry is None for the header and for rows that are not colored.
-    """
-    roles = {str(state.label): role for state, role in STYLE_ROLES.items()}
-    if not section.header:  # The list of problems has the severity in its first column.
-        return [roles.get(row[0]) for row in section.rows]
-    states = (dict(zip(section.header, row, strict=True)).get("STATE", "") for row in section.rows)
-    return [None, *map(roles.get, states)]
 
 
 def _split_table_to_fit_width(section: StatusReportSection, width: int) -> Iterator[list[list[str]]]:
