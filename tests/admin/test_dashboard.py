@@ -12,8 +12,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import dashboard
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Worker
-from django_pgqueue.monitoring.overview import RECENT_RERUNS
-from tests.admin.helpers import capture_queries, get_page_text
+from tests.admin.helpers import get_page_text
 from tests.support.databases import build_database_url
 from tests.support.incident import create_incident
 
@@ -158,11 +157,6 @@ def test_dashboard_claims_only_that_there_are_no_alerts_when_a_few_jobs_have_fai
     assert "Failed 3 " in text
     assert "No alerts" in text
     assert "No problems" not in text
-
-
-def test_dashboard_does_not_query_reclaimed_jobs(superuser_client):
-    start = RECENT_RERUNS.partition("%")[0]
-    assert not [sql for sql in capture_queries(superuser_client, DASHBOARD_URL) if start in sql]
 
 
 def test_worker_list_shows_excluded_queues(superuser_client):

@@ -87,9 +87,6 @@ def test_status_report_fits_terminal_width(
     assert ["alive-1", "alive", "0", "running"] in [line.split()[:4] for line in text.splitlines()]
     assert get_cells(text, "shop.tasks.send")[0] == "70"
     assert get_cells(text, "OLDEST", "SNAPSHOT")
-    assert "RECLAIMED JOBS" in text and "gone-1: generation 1 was superseded by generation 2" in " ".join(
-        text.split()
-    )
     assert get_cells(text, "INACTIVE", "QUEUES") == ["default"]
     if columns == 200:
         assert get_cells(text, "reports")[:8] == ["unserved", "3", "0", "0", "0", "0", "0", "41"]
@@ -151,10 +148,10 @@ def test_report_says_that_oldest_transaction_is_not_visible() -> None:
         holder="", name="", since=None, transactions=0, all_sessions_visible=False
     )
     assert "SNAPSHOT  unknown (not visible to this role)" in render_report_sections(
-        build_report_sections(replace(data, snapshot=hidden), []), 80
+        build_report_sections(replace(data, snapshot=hidden)), 80
     )
     visible = replace(hidden, holder="session", name="42 shop psql", since=data.at - MINUTE, transactions=7)
-    text = render_report_sections(build_report_sections(replace(data, snapshot=visible), []), 200)
+    text = render_report_sections(build_report_sections(replace(data, snapshot=visible)), 200)
     assert "session 42 shop psql, for 1 min 0 s, 7 transactions; other roles: unknown" in text
 
 

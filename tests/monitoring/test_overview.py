@@ -14,7 +14,6 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.models import Failure, Job, JobStats, Rejection, Schedule, Worker
 from django_pgqueue.monitoring import workers
 from django_pgqueue.monitoring.health import Severity
-from django_pgqueue.monitoring.overview import fetch_recently_reclaimed_jobs
 from django_pgqueue.monitoring.stats import BUCKET_COUNT
 from django_pgqueue.monitoring.workers import WorkerHealth, get_dead_worker_timeout
 from tests.monitoring.overview import add_job, add_worker, problem_kinds
@@ -32,7 +31,6 @@ def get_queue_overview(name: str) -> Any:
 def test_empty_queue_has_no_problems() -> None:
     found = operations.overview()
     assert (found.problems, found.workers, found.failures) == ((), (), ())
-    assert not list(fetch_recently_reclaimed_jobs("default"))
     assert {queue.health for queue in found.queues} == {"idle"}
 
 
@@ -166,34 +164,6 @@ def test_failures_are_grouped_by_task_and_exception() -> None:
         ("timeout", "", 2, "1"),
         ("error", "B", 1, "0"),
     ]
-
-
-def test_list_of_rerun_jobs_has_no_duplicates() -> None:
-    job = add_job(state="done")
-    rejection_fields = {
-        "generation": 1,
-        "current_generation": 2,
-        "verdict": "superseded",
-        "late_by": 4 * SECOND,
-        "worker": "w",
-    }
-    for action in ("renew", "complete", "complete"):
-        Rejection.objects.create(job_id=job.pk, action=action, **rejection_fields)
-    Rejection.objects.create(job_id=10**12, action="fail", **rejection_fields)  # A deleted job.
-    gone, known = fetch_recently_reclaimed_jobs("default")
-    assert (gone.job_id, gone.task) == (10**12, "")
-    assert (known.job_id, known.task, known.late_by) == (job.pk, "t", 4 * SECOND)
-    assert gone.reason.endswith("its failure report was rejected 4.0 s later")
-    assert known.reason.endswith("its completion was rejected 4.0 s later")
-
-
-def test_job_reclaimed_after_lease_expiry_is_listed_as_rerun() -> None:
-    again, exhausted = add_job(generation=2, state="done"), add_job(generation=1, state="failed")
-    for job in (again, exhausted):
-        Failure.objects.create(job=job, generation=1, kind="lease_expired", task="t", worker="w")
-    (rerun,) = fetch_recently_reclaimed_jobs("default")
-    assert (rerun.job_id, rerun.is_rejected) == (again.pk, False)
-    assert rerun.reason == "generation 1 did not finish before its lease expired"
 
 
 def test_failures_are_not_reported_once_the_job_has_succeeded() -> None:

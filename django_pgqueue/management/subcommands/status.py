@@ -19,7 +19,7 @@ from ...log import escape_unprintable
 from ...monitoring.failures import MAX_FAILURE_GROUPS, FailureGroup
 from ...monitoring.health import OldestDatabaseSnapshot
 from ...monitoring.limits import IS_PAUSED, MAY_BE_IN_DEBT, LimitStatus, fetch_held_limits
-from ...monitoring.overview import Overview, ReclaimedJob, fetch_recently_reclaimed_jobs
+from ...monitoring.overview import Overview
 from ...monitoring.queue_health import QueueHealth, QueueOverview
 from ...monitoring.queues import format_job_count
 from ...monitoring.workers import WorkerHealth, WorkerStatus
@@ -47,7 +47,7 @@ _SEVERITY_ORDER = (
     QueueHealth.UNKNOWN,
     QueueHealth.IDLE,
 )
-type _Status = tuple[Overview, list[ReclaimedJob], list[LimitStatus]]
+type _Status = tuple[Overview, list[LimitStatus]]
 
 
 class Command(BasePgQueueCommand):
@@ -67,7 +67,6 @@ class Command(BasePgQueueCommand):
         statuses = fetch_status_of_databases(
             lambda using: (
                 operations.overview(using=using),
-                list(fetch_recently_reclaimed_jobs(using)),
                 fetch_held_limits(IS_PAUSED | MAY_BE_IN_DEBT, using=using),
             ),
             aliases=get_database_aliases(options["database"]),
@@ -99,7 +98,7 @@ class Command(BasePgQueueCommand):
 def _format_overviews_as_json(statuses: Mapping[str, _Status | str]) -> str:
     """Return a single database's overview, or an object with each database's overview or error."""
     by_alias = {
-        alias: {"error": status} if isinstance(status, str) else _serialize_overview(status[0], status[2])
+        alias: {"error": status} if isinstance(status, str) else _serialize_overview(*status)
         for alias, status in statuses.items()
     }
     return format_json({"databases": by_alias} if len(by_alias) > 1 else next(iter(by_alias.values())))
@@ -159,7 +158,7 @@ class StatusReportSection:
 
 
 def build_report_sections(
-    overview: Overview, reruns: list[ReclaimedJob], held: Sequence[LimitStatus] = ()
+    overview: Overview, held: Sequence[LimitStatus] = ()
 ) -> Iterator[StatusReportSection]:
     """Yield the sections of the status report in display order."""
     yield _build_problem_section(overview, held)
@@ -173,8 +172,6 @@ def build_report_sections(
             yield StatusReportSection(heading=_format_heading(title, escape_unprintable(summary)))
     yield _build_worker_section(overview.workers, overview.at)
     yield _build_failure_section(overview)
-    if reruns:
-        yield _build_reclaimed_jobs_section(reruns, overview.at)
     yield StatusReportSection(
         heading=_format_heading(
             "OLDEST SNAPSHOT", _describe_oldest_database_snapshot(overview.snapshot, overview.at)
@@ -319,20 +316,6 @@ def _build_failure_section(overview: Overview) -> StatusReportSection:
 def _describe_failure(group: FailureGroup) -> str:
     name = group.cause.removeprefix("builtins.")
     return escape_unprintable(f"{name}: {group.first_line}" if group.first_line else name)
-
-
-def _build_reclaimed_jobs_section(reruns: list[ReclaimedJob], now: datetime) -> StatusReportSection:
-    header = ("JOB", "WHEN", "TASK", "REASON")
-    rows = [
-        (
-            str(rerun.job_id),
-            _format_age(now - rerun.at),
-            escape_unprintable(rerun.task or "(deleted)"),
-            escape_unprintable(f"{rerun.worker}: {rerun.reason}"),
-        )
-        for rerun in reruns
-    ]
-    return StatusReportSection(heading="RECLAIMED JOBS", header=header, rows=rows)
 
 
 def _describe_oldest_database_snapshot(snapshot: OldestDatabaseSnapshot, now: datetime) -> str:
