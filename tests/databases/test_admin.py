@@ -9,7 +9,6 @@ from django.db import connections
 
 from django_pgqueue.models import Job, LimitState, Queue, Schedule, Worker
 from django_pgqueue.testing import run_jobs
-from tests.admin.search import BROADER, run_shown_command
 
 from .shards import ALIASES, build_tasks_setting, echo, fail, shard
 
@@ -54,13 +53,6 @@ def test_links_to_filtered_jobs_keep_the_database(admin_client):
     for model, parameter in {"queue": "queue", "limitstate": "limit_key", "worker": "worker"}.items():
         html = admin_client.get(f"{APP}{model}/a/change/?database=other").text
         assert f'href="{APP}job/?{parameter}=a&amp;database=other">View jobs' in html
-
-
-def test_incomplete_search_suggests_a_command_for_its_database(admin_client, monkeypatch):
-    monkeypatch.setattr("django_pgqueue.admin.jobs.search.monotonic", iter([0, 3600]).__next__)
-    job = Job.objects.using("other").create(task="t", headers={"tenant": 4})
-    page = admin_client.get(f"{APP}job/?database=other&q=tenant=4")
-    assert run_shown_command(page) == [job.pk] and BROADER not in page.text
 
 
 def test_dashboard_suggests_a_worker_for_its_database(admin_client):

@@ -46,7 +46,7 @@ from ..filters import (
 from ..page_state import get_page_state
 from .columns import MAX_LINE_CHARS, age
 from .job_detail import find_jobs_by_unique_key
-from .search import JobSearch, JobSearchResult, SearchTerms, build_list_command
+from .search import JobSearch, JobSearchResult, SearchTerms
 
 if TYPE_CHECKING:
     from .model_admin import JobAdmin
@@ -291,15 +291,6 @@ class JobChangeList(BoundedChangeList):
             "The search is incomplete: it reached its time limit before the oldest jobs."
             " Choose a state, queue or task to search further back."
         )
-
-    @property
-    def search_command(self) -> tuple[str, bool] | None:
-        """The result of `build_list_command()` if a `name=value` search is incomplete, or else None."""
-        result, terms = self.search_result, SearchTerms.parse(self.query.strip())
-        if result is None or result.is_complete or not terms.filters or self.redacted_filter_notice:
-            return None
-        filters = {name: values[-1] for name, values in self.get_filters_params().items() if values[-1]}
-        return build_list_command(terms, filters, using=self.queryset.db)
 
     @property
     def unnamed_arguments_notice(self) -> str:

@@ -8,11 +8,10 @@ duration and extent of a search would then show whether the term is part of a re
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
-from shlex import quote
 from time import monotonic
 from typing import Any
 
@@ -22,10 +21,9 @@ from django.db.models.functions import Concat
 from django.utils.text import smart_split
 from psycopg.errors import QueryCanceled
 
-from ...constants import PARENT_JOB_HEADER, UNFINISHED_STATES, State, parse_row_id
+from ...constants import parse_row_id
 from ...db.connections import atomic_with_statement_timeout
 from ...db.errors import get_sqlstate
-from ...db.routing import format_command
 from ...models import Failure, Job
 from ...monitoring.arguments import (
     JobValueReader,
@@ -34,10 +32,8 @@ from ...monitoring.arguments import (
     StoredJob,
     iter_stored_jobs,
 )
-from ...monitoring.counts import MAX_COUNT
 from ...redaction import REDACTED
 from ..arguments import format_arguments
-from ..filters import StateFilter
 
 # One statement applies the list filters to at most this many rows, so a rare filter still makes progress.
 MAX_ROWS_PER_STATEMENT = 50_000
@@ -177,42 +173,6 @@ class JobSearch:
         pattern = self._patterns_by_word[word].pattern
         lookup = {"text__iregex": pattern} if _is_whole_word(word) else {"text__icontains": word}
         return set(failures.filter(**lookup).values_list("job_id", flat=True))
-
-
-def build_list_command(terms: SearchTerms, filters: Mapping[str, str], *, using: str) -> tuple[str, bool]:
-    """Return the shell command that repeats a `name=value` search without a time limit.
-
-    `filters` are the job list's query parameters. Also return whether the command may list more jobs than the page,
-    because it has no option for a filter or a search word.
-    """
-    options = [("--where", f"{item.name}={item.text}") for item in terms.filters]
-    options += [("--workflow", str(pk)) for pk in terms.workflow_ids]
-    is_broader = bool(terms.words)
-    for name, value in filters.items():
-        if name == "state" and value in State.values:
-            options.append(("--state", value))
-        elif name == "state" and value == StateFilter.unfinished:
-            options.append(("--state", ",".join(UNFINISHED_STATES)))
-        elif name == "state" and value == StateFilter.expired:
-            options.append(("--state", State.RUNNING.value))
-            is_broader = True
-        # --queue-name reads commas and asterisks as syntax, and strips whitespace.
-        elif name == "queue" and value == value.strip() and not {",", "*"} & set(value):
-            options.append(("--queue-name", value))
-        elif name == "task":
-            options.append(("--task", value))
-        elif name == "exception_class":
-            options.append(("--exception", value))
-        elif name == "workflow":
-            options.append(("--workflow", str(parse_row_id(value.strip()))))
-        elif name == "parent":
-            options.append(("--where", f"{PARENT_JOB_HEADER}={parse_row_id(value.strip())}"))
-        else:
-            is_broader = True
-    options.append(("--limit", str(MAX_COUNT)))  # The command's default limit could leave out older matches.
-    # As a separate argument, a value that starts with a hyphen would be read as an option.
-    arguments = [f"{option}{'=' if value[0] == '-' else ' '}{quote(value)}" for option, value in options]
-    return format_command(f"pgqueue jobs list {' '.join(arguments)}", using), is_broader
 
 
 def _build_pattern(word: str) -> re.Pattern[str]:
