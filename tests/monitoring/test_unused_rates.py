@@ -27,7 +27,7 @@ def stopped_clock():
         yield
 
 
-def test_health_and_explanation_say_that_no_slot_is_free() -> None:
+def test_health_says_that_no_slot_is_free_and_explanation_names_the_job() -> None:
     ready, blocked = stage_unused_rate()
     (problem,) = operations.overview().problems
     assert (problem.kind, problem.subject, problem.job_id) == ("unused_rate", "mail", ready)
@@ -35,7 +35,7 @@ def test_health_and_explanation_say_that_no_slot_is_free() -> None:
     assert status == 1 and "no slot is free for queue q; 800 jobs wait" in line
     (sentence,) = get_history_summary(blocked)
     assert sentence.startswith(f"blocked: rate limit mail allowed job {ready}")
-    assert sentence.endswith("but no slot is free for its queue")
+    assert sentence.endswith("but that job has not started")
 
 
 @pytest.mark.parametrize("case", [{"ready_for": -HOUR}, {"rate": 1 / 3600}])
@@ -117,4 +117,4 @@ def test_other_causes_are_not_blamed_on_slots(cause: str) -> None:
         operations.set_queue_concurrency("q", 1)
         add_job(state="running", lease_until=Now() + HOUR, last_attempted_at=Now())
     assert "unused_rate" not in problem_kinds()
-    assert get_history_summary(blocked)[-1].endswith("but its queue cannot start it")
+    assert get_history_summary(blocked)[-1].endswith("but that job has not started")

@@ -460,37 +460,15 @@ def _describe_late_start(
     limit: LimitStatus, active_jobs: QuerySet[Job], now: datetime
 ) -> JobHistoryMessage | None:
     """Describe the ready job that keeps a rate limit from refilling, if that delays the next job more than the rate."""
-    rows = active_jobs.values_list("run_after", "pk", "queue", "state")[:MAX_FETCHED_RELATED_JOBS]
-    ready_since, job_id, queue, _state = min(
-        (row for row in rows if row[3] == State.READY), default=(now, 0, "", "")
-    )
+    rows = active_jobs.values_list("run_after", "pk", "state")[:MAX_FETCHED_RELATED_JOBS]
+    ready_since, job_id, _state = min((row for row in rows if row[2] == State.READY), default=(now, 0, ""))
     if now - ready_since <= max(EXPECTED_START_DELAY, limit.next_token_in or timedelta(0)):
         return None
-    if _is_queue_waiting_for_slots(
-        queue, active_jobs.db
-    ):  # The admin may hide that job, so its queue has no name.
-        template = _(
-            "blocked: rate limit {limit} allowed job {job} {time} ago, but no slot is free for its queue"
-        )
-    else:
-        template = _(
-            "blocked: rate limit {limit} allowed job {job} {time} ago, but its queue cannot start it"
-        )
     return build_message(
-        template,
+        _("blocked: rate limit {limit} allowed job {job} {time} ago, but that job has not started"),
         limit=ModelObjectReference(model_name="limitstate", key=limit.key),
         job=ModelObjectReference(model_name="job", key=str(job_id), state=State.READY),
         time=format_duration(now - ready_since),
-    )
-
-
-def _is_queue_waiting_for_slots(name: str, using: str) -> bool:
-    """Return whether a queue has a worker, and is neither paused nor at its concurrency limit."""
-    queues = Queue.objects.using(using)
-    running = Job.objects.using(using).running().filter(queue=name).count()
-    is_held = Q(HAS_ACTIVE_PAUSE, name__in=(name, ALL_QUEUES)) | Q(name=name, concurrency__lte=running)
-    return not queues.filter(is_held).exists() and any(
-        each.serves(name) for each in fetch_workers(using=using)
     )
 
 
