@@ -75,7 +75,8 @@ def build_history_entries(
             record.created_at, last_record_at.get(record.generation, record.created_at)
         )
     # Each entry follows its sort key: a time, a rank, and a position among the entries of that rank.
-    entries = [(job.enqueued_at, _Rank.ENQUEUE, 0, _build_enqueue_entry(records))]
+    enqueued = HistoryEntry(at=job.enqueued_at, category="plain", title=_("Enqueued"))
+    entries = [(job.enqueued_at, _Rank.ENQUEUE, 0, enqueued)]
     sort_time = job.enqueued_at
     if (omitted := claims - len(attempts)) > 0:
         entries.append((sort_time, _Rank.OMITTED_ATTEMPTS, 0, _build_omitted_attempts_entry(omitted)))
@@ -105,24 +106,6 @@ def build_history_entries(
         sort_time = max(sort_time, job.finished_at or sort_time, last_record_at.get(claims, sort_time))
         entries.append((sort_time, _Rank.FINISH, 0, _build_job_finished_entry(job)))
     return tuple(item for *_key, item in sorted(entries, key=lambda entry: entry[:3]))
-
-
-def _build_enqueue_entry(records: JobHistoryRecords) -> HistoryEntry:
-    job = records.job
-    delay = job.run_after - job.enqueued_at
-    # Unblocking a job, setting it aside and retrying it all overwrite run_after.
-    may_be_overwritten = (
-        job.has_needs
-        or (job.limit_key is not None and job.state == State.READY)
-        or any(map(is_set_aside_while_waiting, records.events))
-    )
-    is_delayed = delay > timedelta(seconds=1) and not job.generation and not may_be_overwritten
-    return HistoryEntry(
-        at=job.enqueued_at,
-        category="plain",
-        title=_("Enqueued"),
-        detail=_("to run %(delay)s later") % {"delay": format_duration(delay)} if is_delayed else "",
-    )
 
 
 def _build_claim_entry(attempt: AttemptRecord) -> HistoryEntry:
