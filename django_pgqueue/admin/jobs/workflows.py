@@ -154,7 +154,7 @@ def cancel_workflow_view(job_admin: JobAdmin, request: HttpRequest, pk: str) -> 
         return None
     workflow_id = job.workflow_id or job.pk
     visible = job_admin.get_queryset(request).values("pk")
-    jobs = workflows.select_workflow_jobs(workflow_id, get_queue_database()).filter(pk__in=visible)
+    jobs = Job.objects.using(get_queue_database()).in_workflow(workflow_id).filter(pk__in=visible)
     ids = sorted(jobs.unfinished().values_list("pk", flat=True)[: MAX_CANCELLED_JOBS + 1])
     if len(ids) > MAX_CANCELLED_JOBS:
         text = _("This workflow has too many jobs to cancel here. Use the command “%(command)s”.")

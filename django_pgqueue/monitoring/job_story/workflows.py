@@ -25,7 +25,7 @@ from ...constants import (
 from ...db.sql import AWAITED_STATE, fetch_all, select_ids
 from ...models import Job
 from ...models.prerequisite import IS_PRUNED_SQL
-from ...models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, JobQuerySet, match_indexed_header
+from ...models.querysets import STATE_FOR_WAITERS, UNDONE_WORKFLOW_SQL, match_indexed_header
 from ...policies.dependents import find_waiting_later_steps
 from ...text.formatting import format_number
 from ..counts import MAX_COUNT, STATE_INDEXES
@@ -38,15 +38,9 @@ MAX_GRAPH_SIZE = 15_000
 MAX_SUMMARIZED_JOBS = 10_000
 
 
-def select_workflow_jobs(workflow_id: int, using: str) -> JobQuerySet:
-    """Return the jobs that count as a workflow's steps."""
-    jobs: JobQuerySet = Job.objects.using(using).in_workflow(workflow_id)
-    return jobs
-
-
 def count_workflow_jobs(workflow_id: int, using: str) -> Counter[str]:
     """Count a workflow's jobs by state, with one query."""
-    states = select_workflow_jobs(workflow_id, using).values_list(STATE_FOR_WAITERS)
+    states = Job.objects.using(using).in_workflow(workflow_id).values_list(STATE_FOR_WAITERS)
     return Counter(dict(states.annotate(Count("pk"))))
 
 
@@ -361,7 +355,9 @@ def _count_jobs_by_task(job_id: int, visible: Q | None, using: str) -> list[Stag
     """Return a stage for each task of a job's workflow, in the order of their first jobs."""
     job = Job.objects.using(using).filter(pk=job_id).values_list("task", "workflow_id")
     own_task, workflow_id = job.first() or (None, None)
-    groups = select_workflow_jobs(workflow_id or job_id, using).values_list("task", STATE_FOR_WAITERS)
+    groups = (
+        Job.objects.using(using).in_workflow(workflow_id or job_id).values_list("task", STATE_FOR_WAITERS)
+    )
     stages: dict[str, StageProgress] = {}
     groups = groups.annotate(Count("pk"), shown=Count("pk", filter=visible or None), first_id=Min("pk"))
     for task, state, count, shown, first_id in groups.order_by("first_id"):
