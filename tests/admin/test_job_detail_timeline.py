@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_pgqueue import operations
 from django_pgqueue.constants import EventKind
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.models import Event, Failure, Job, Rejection
+from django_pgqueue.models import Failure, Job, Rejection
 from django_pgqueue.text.formatting import format_timestamp
 from testproject import consumer
 from tests.admin.helpers import get_page_html
@@ -166,26 +166,6 @@ def test_timeline_shows_unknown_task_with_import_error(superuser_client: Client)
     page = superuser_client.get(f"{JOBS}{job_id}/change/")
     assert "No matching task, generation 1" in get_timeline_titles(page)
     assert "No module named" in get_page_html(page)
-
-
-def test_timeline_shows_cancellation_requested_through_raw_sql(
-    superuser_client: Client, make_job: MakeJob
-) -> None:
-    """Cancelling with raw SQL creates no event. An older cancellation event must not hide the new request."""
-    now = timezone.now()
-    job = make_job("running", cancel_requested_at=now, enqueued_at=now - timedelta(minutes=5))
-    Event.objects.create(
-        job_id=job.pk,
-        generation=0,
-        kind="cancel_requested",
-        created_at=now - timedelta(minutes=1),
-        actor="anna",
-    )
-    titles = get_timeline_titles(superuser_client.get(f"{JOBS}{job.pk}/change/"))
-    assert [title for title in titles if "Cancellation" in title] == [
-        "Cancellation requested, generation 0",
-        "Cancellation requested",
-    ]
 
 
 def test_job_with_reused_id_does_not_inherit_history(superuser_client: Client) -> None:

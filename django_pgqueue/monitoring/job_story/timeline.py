@@ -54,7 +54,6 @@ class _Rank(IntEnum):
     FAILURE_OR_EVENT = auto()
     CLAIM = auto()
     SAVED_WORK = auto()
-    CANCEL_REQUEST = auto()
     FINISH = auto()
     REJECTED_WRITE = auto()
 
@@ -100,8 +99,6 @@ def build_history_entries(
     entries += [(each.at or job.enqueued_at, _Rank.SAVED_WORK, 0, each) for each in others]
     for write in records.rejections:
         entries.append((write.created_at, _Rank.REJECTED_WRITE, write.pk, _build_rejected_write_entry(write)))
-    if job.cancel_requested_at and not _has_cancel_request_event(records.events, job.cancel_requested_at):
-        entries.append((job.cancel_requested_at, _Rank.CANCEL_REQUEST, 0, _build_cancel_request_entry(job)))
     if job.state not in UNFINISHED_STATES:
         sort_time = max(sort_time, job.finished_at or sort_time, last_record_at.get(claims, sort_time))
         entries.append((sort_time, _Rank.FINISH, 0, _build_job_finished_entry(job)))
@@ -214,25 +211,11 @@ def _build_event_entry(event: HistoryEvent, last_postponed: int | None) -> Histo
     )
 
 
-def _has_cancel_request_event(events: Iterable[Event], requested_at: datetime) -> bool:
-    """Return whether `events` includes the request to cancel the job that was made at `requested_at`.
-
-    The event is missing if the cancellation was requested with raw SQL.
-    """
-    return any(
-        event.kind == EventKind.CANCEL_REQUESTED and event.created_at >= requested_at for event in events
-    )
-
-
 def _build_omitted_attempts_entry(count: int) -> HistoryEntry:
     title = ngettext(
         "%(count)s earlier attempt is not shown", "%(count)s earlier attempts are not shown", count
     )
     return HistoryEntry(at=None, category="plain", title=title % {"count": format_number(count)})
-
-
-def _build_cancel_request_entry(job: HistoryJob) -> HistoryEntry:
-    return HistoryEntry(at=job.cancel_requested_at, category="cancelled", title=_("Cancellation requested"))
 
 
 def _build_job_finished_entry(job: HistoryJob) -> HistoryEntry:
