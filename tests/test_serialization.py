@@ -26,7 +26,6 @@ from django_pgqueue.models import Failure
 from django_pgqueue.serialization import (
     MAX_DEPTH,
     decode_payload,
-    encode_payload,
     encode_result,
     get_payload_arguments,
     normalize_arguments,
@@ -35,6 +34,7 @@ from django_pgqueue.serialization import (
 from django_pgqueue.tracebacks import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, format_exception_as_text
 from testproject import consumer
 from tests.support.jobs import claim_one, new_job, row
+from tests.support.payloads import encode_payload
 
 MAX_PAYLOAD_BYTES = MAX_ARGUMENT_BYTES.default
 NUL = chr(0)

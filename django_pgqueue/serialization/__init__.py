@@ -40,26 +40,6 @@ _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"')
 _STRING_OR_NEGATIVE_EXPONENT = re.compile(rf"{_STRING.pattern}|e-([0-9]+)")
 
 
-def encode_payload(
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    *,
-    extended_types: bool = False,
-    max_bytes: int = MAX_ARGUMENT_BYTES.default,
-    **options: Any,
-) -> str:
-    """Encode a job's arguments and per-job options, such as its start time, as the JSON payload to store.
-
-    Raise InvalidPayload if an argument is invalid or the JSON is too large. PostgreSQL does not preserve the sign
-    of -0.0.
-    """
-    hide_keys = bool(options.get("sensitive"))
-    call = normalize_arguments(
-        args, kwargs, extended_types=extended_types, hide_keys=hide_keys, max_bytes=max_bytes
-    )
-    return encode_normalized_payload(*call, max_bytes=max_bytes, **options)
-
-
 def normalize_arguments(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
@@ -113,7 +93,8 @@ def encode_normalized_payload(
     `secret_positions` lists the arguments whose parameters have names such as `password`. Even if it is empty, it
     records that the sender knew the task.
     `retry_refusal` is a sentence that says why operators cannot retry the job. Raise InvalidPayload if the JSON is
-    larger than `max_bytes`, or if tiny floats would expand it to several times that size.
+    larger than `max_bytes`, or if tiny floats would expand it to several times that size. PostgreSQL does not
+    preserve the sign of -0.0.
 
     `keep_layout` records the layout of the dictionaries among the arguments, and `keep_keyword_order` adds that of
     `kwargs` itself. The record does not count towards `max_bytes`.
