@@ -76,7 +76,7 @@ def test_valid_option_is_accepted(raw: dict[str, Any]) -> None:
         ({"LEASE": "30"}, "LEASE must be a datetime.timedelta, not '30'"),
         ({"LEASE": timedelta(0)}, "LEASE must be at least 0:00:00.1"),
         ({"LEASE": -SECOND}, "LEASE must be at least 0:00:00.1"),
-        ({"LEASE": timedelta(days=366)}, "LEASE must be at most 365 days"),
+        ({"LEASE": timedelta(days=366)}, "LEASE must be at least .* and at most 365 days"),
         ({"HEARTBEAT_INTERVAL": 5}, "HEARTBEAT_INTERVAL must be a datetime.timedelta"),
         ({"POLL_INTERVAL": timedelta(0)}, "POLL_INTERVAL must be at least"),
         ({"POLL_INTERVAL": 0.5}, "POLL_INTERVAL must be a datetime.timedelta"),

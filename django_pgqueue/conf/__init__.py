@@ -174,10 +174,7 @@ class Options:
             value = getattr(self, name)
             if value is None and name in _OPTIONAL:
                 continue
-            if name == "lease" and isinstance(value, timedelta) and value > bound.maximum:
-                yield f"LEASE must be at most {bound.maximum}, not {value}"
-            else:
-                yield from _iter_duration_errors(name.upper(), value, bound)
+            yield from _iter_duration_errors(name.upper(), value, bound)
         for name, bound in _RETENTION_OPTIONS.items():
             yield from _iter_retention_errors(name.upper(), getattr(self, name), bound)
         if self.health_thresholds is not None:
@@ -260,21 +257,21 @@ def _iter_threshold_errors(thresholds: object) -> Iterator[str]:
             yield f"HEALTH_THRESHOLDS['failures'] must be a positive integer, not {value!r}"
 
 
-def iter_valid_backend_options() -> Iterator[Options]:
-    """Yield the options of each queue backend, skipping invalid ones so that monitoring remains available.
+def iter_valid_backend_options() -> Iterator[tuple[str, Options]]:
+    """Yield the alias and options of each queue backend, skipping invalid ones so that monitoring remains available.
 
     A system check reports the invalid options.
     """
     for alias in backend_aliases():
         try:
-            yield parse_backend_options(alias, get_raw_backend_options(alias))
+            yield alias, parse_backend_options(alias, get_raw_backend_options(alias))
         except ImproperlyConfigured:
             continue
 
 
 def get_health_thresholds() -> Thresholds:
     """Return the thresholds of the first backend that sets HEALTH_THRESHOLDS, or the default thresholds."""
-    for options in iter_valid_backend_options():
+    for _alias, options in iter_valid_backend_options():
         if options.health_thresholds is not None:
             return Thresholds(**options.health_thresholds)
     return Thresholds()

@@ -123,7 +123,7 @@ def iter_queue_databases() -> list[str]:
     # If the package is imported but is not in INSTALLED_APPS, it has no tables or models to route.
     if not apps.is_installed("django_pgqueue"):
         return []
-    aliases = (alias for options in iter_valid_backend_options() for alias in get_backend_databases(options))
+    aliases = (alias for _, each in iter_valid_backend_options() for alias in get_backend_databases(each))
     return list(dict.fromkeys(aliases))
 
 

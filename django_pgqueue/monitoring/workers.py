@@ -188,7 +188,9 @@ def get_dead_worker_timeout() -> timedelta:
 
     This is the longest lease in TASKS, and at least the default lease.
     """
-    return max(options.lease for options in (conf.Options(), *conf.iter_valid_backend_options()))
+    return max(
+        options.lease for options in (conf.Options(), *dict(conf.iter_valid_backend_options()).values())
+    )
 
 
 # An annotation for Worker querysets, which `build_worker_status()` needs.
