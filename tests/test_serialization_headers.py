@@ -9,7 +9,7 @@ from django.db import connection
 from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import chain, task
-from django_pgqueue.jobs.amend import replace_headers
+from django_pgqueue.jobs.amend import update_claimed_job
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import match_indexed_header
 from django_pgqueue.serialization import MAX_HEADERS_BYTES, decode_headers
@@ -91,7 +91,7 @@ def test_indexed_header_accepts_long_and_oddly_typed_values(header: str) -> None
         with_header.enqueue("Ann")
         with_header.enqueue_many(["Ann", "Bob"])
         chain(with_header.s("Ann"), with_header.s("Bob")).enqueue()
-        replace_headers(lease, headers, using="default")
+        update_claimed_job(lease, headers=headers, using="default")
         assert Job.objects.filter(headers=headers).count() == 6
     for unvalidated in ({header: WIDE_TEXT}, [header], header, 1):
         Job.objects.create(task="t", headers=unvalidated)

@@ -134,7 +134,7 @@ def describe_argument_layout(args: list[Any], kwargs: dict[str, Any], keep_keywo
 
 def add_to_payload(payload: str, name: str, text: str) -> str:
     """Add an option to an encoded payload."""
-    return f"{payload[:-1]},{_to_json(name)}:{_to_json(text)}}}"
+    return f"{payload[:-1]},{_ENCODER.encode(name)}:{_ENCODER.encode(text)}}}"
 
 
 def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -387,12 +387,12 @@ _MARKED_FLOAT = re.compile(r'"\\u0000(-?[0-9]+\.0)"')
 
 def _encode_json(value: Any, label: str, *, tagged: bool) -> str:
     try:
-        text = _to_json(value)
+        text = _ENCODER.encode(value)
         if tagged and TYPE_TAG in text:  # Otherwise there are no user keys to escape.
             value = to_tagged_json(value)
-            text = _to_json(value)
+            text = _ENCODER.encode(value)
         if "e+" in text:
-            text = _MARKED_FLOAT.sub(r"\1", _to_json(_replace_large_floats_with_placeholders(value)))
+            text = _MARKED_FLOAT.sub(r"\1", _ENCODER.encode(_replace_large_floats_with_placeholders(value)))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(f"{label} cannot be encoded as JSON: {error}") from error
     return text
@@ -445,10 +445,6 @@ def _suggest_higher_limit(required_bytes: float) -> str:
     if required_bytes > MAX_ARGUMENT_BYTES.maximum:
         return ""
     return ", or increase MAX_ARGUMENT_BYTES in the OPTIONS of TASKS"
-
-
-def _to_json(value: Any) -> str:
-    return _ENCODER.encode(value)
 
 
 def _replace_large_floats_with_placeholders(value: Any) -> Any:
