@@ -283,35 +283,28 @@ class IdempotencyChecker:
         return self._tracker.capture_changes_and_roll_back(self._fixture.rollback)
 
 
-_DUPLICATE_WRITE_HINT = (
+_WRITE_HINT = (
     "Put all writes in one `with context.complete():` block, which commits them atomically with the job's "
-    "completion, or commit an earlier step with `context.fence_once()`. Alternatively, make them repeatable: use "
-    "get_or_create() with a unique constraint, or update() with a fixed value."
-)
-_MISSING_WRITE_HINT = (
-    "The missing write comes after a commit that completes the job or makes the next attempt skip the work. "
-    "Put both writes in one `with context.complete():` block."
+    "completion, or commit an earlier step with `context.fence_once()`. If a write is repeated, you can instead make "
+    "that harmless: use get_or_create() with a unique constraint, or update() with a fixed value."
 )
 _FAILING_RETRY_HINT = (
     "Retries fail on data that an earlier attempt committed. Handle existing data, for example with "
     "get_or_create(), or put all writes in one `with context.complete():` block."
 )
-_DUPLICATE_EXTERNAL_HINT = (
+_EXTERNAL_HINT = (
     "An effect outside the database, such as an email or a webhook, can happen twice, because a worker may "
     "crash between the call and the commit. Pass `context.idempotency_key` to the service so that it drops "
     "duplicates, and make `observe` count distinct keys. `context.once()` avoids repeated calls only after "
-    "it has saved the result."
+    "it has saved the result. If the effect is missing instead, make the call before the commit that completes "
+    "the job or makes the next attempt skip the work, or enqueue a separate job for it in that transaction."
 )
-_DUPLICATE_EMAIL_HINT = (
+_EMAIL_HINT = (
     "An email is sent again if the worker stops between sending it and the next commit, even in `context.once()`. "
     "To send it at most once, register it with `transaction.on_commit()` inside `with context.complete():`. If a "
     "rare duplicate is acceptable, pass outbox=False. If your project uses the queue's email backend, send inside "
-    "that block instead, and restore that backend in the test: see docs/topics/email.md."
-)
-_MISSING_EXTERNAL_HINT = (
-    "An effect outside the database, such as an email or a webhook, is lost if the worker crashes after a "
-    "commit that completes the job or makes the next attempt skip the work. Make the call before that commit, "
-    "with `context.idempotency_key`, or enqueue a separate job for it in the same transaction."
+    "that block instead, and restore that backend in the test: see docs/topics/email.md. If the email is missing "
+    "instead, send it before the commit that makes the next attempt skip the work."
 )
 
 
@@ -342,9 +335,9 @@ def _suggest_fixes(difference: SideEffectDifference, failure: str) -> list[str]:
     if failure:
         hints.append(_FAILING_RETRY_HINT)
     elif not difference.is_external:
-        hints.append(_MISSING_WRITE_HINT if difference.is_write_missing else _DUPLICATE_WRITE_HINT)
+        hints.append(_WRITE_HINT)
     if difference.value:
-        hints.append(_MISSING_EXTERNAL_HINT if difference.is_smaller else _DUPLICATE_EXTERNAL_HINT)
+        hints.append(_EXTERNAL_HINT)
     elif difference.emails:
-        hints.append(_MISSING_EXTERNAL_HINT if difference.has_fewer_emails else _DUPLICATE_EMAIL_HINT)
+        hints.append(_EMAIL_HINT)
     return hints

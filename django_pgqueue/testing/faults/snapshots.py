@@ -7,7 +7,6 @@ test observes.
 import json
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,19 +35,13 @@ class SideEffectDifference:
     Attributes:
         rows: A description of the differing rows, or an empty string.
         emails: A description of the differing emails, or an empty string.
-        has_fewer_emails: Whether fewer emails were sent than expected.
         value: A description of the differing `observe` value, or an empty string.
-        is_smaller: Whether the observed value is shorter or less than expected.
-        is_write_missing: Whether a write seems to have been lost, rather than repeated.
         is_external: Whether the emails or the observed value differ although the rows match.
     """
 
     rows: str
     emails: str
-    has_fewer_emails: bool
     value: str
-    is_smaller: bool
-    is_write_missing: bool
     is_external: bool
 
     def __bool__(self) -> bool:
@@ -107,11 +100,10 @@ class SideEffectTracker:
         self, actual: SideEffectSnapshot, expected: SideEffectSnapshot
     ) -> SideEffectDifference:
         """Compare two runs of a job by their changed rows, their emails and the test's `observe()` return values."""
-        lines, has_unexpected_rows = [], False
+        lines = []
         for table in sorted(actual.rows.keys() | expected.rows.keys()):
             written, wanted = (each.rows.get(table, _NO_CHANGES) for each in (actual, expected))
             extra, missing = self._compare_new_rows(table, written, wanted)
-            has_unexpected_rows |= bool(extra)
             # Do not report an updated row again as a removed row.
             lines += _describe_row_differences(table, extra, missing) or [
                 *_format_rows(f"{table}, missing", written.removed - wanted.removed),
@@ -128,14 +120,10 @@ class SideEffectTracker:
             value = (
                 f"`observe` returned {shorten(repr(actual.value))} instead of {shorten(repr(expected.value))}"
             )
-        is_smaller = bool(value) and _is_smaller_than_expected(actual.value, expected.value)
         return SideEffectDifference(
             rows=rows,
             emails=emails,
-            has_fewer_emails=sent_count < expected_count,
             value=value,
-            is_smaller=is_smaller,
-            is_write_missing=not has_unexpected_rows if rows else is_smaller,
             is_external=bool(emails or value) and self._tables is not None and not rows,
         )
 
@@ -158,15 +146,6 @@ def _copy_observed_value(value: Any) -> Any:
     if type(value) is tuple:
         return tuple(_copy_observed_value(item) for item in value)
     return value.copy() if isinstance(value, dict | set) else value
-
-
-def _is_smaller_than_expected(value: Any, expected: Any) -> bool:
-    with suppress(TypeError):
-        if len(value) != len(expected):
-            return len(value) < len(expected)
-    with suppress(TypeError):
-        return bool(value < expected)
-    return False
 
 
 def _find_new_emails(earlier: list[Any]) -> TableRowChanges:

@@ -14,6 +14,6 @@ def replace_order(order_id: int, customer: str) -> None:
 
 
 @pytest.mark.parametrize("customer", ["Ada", "Ada instead of Bob"])
-def test_lost_row_gets_the_missing_write_hint_whatever_its_text(order: Order, customer: str) -> None:
-    with pytest.raises(AssertionError, match="Hint: The missing write"):
+def test_lost_row_gets_the_write_hint_whatever_its_text(order: Order, customer: str) -> None:
+    with pytest.raises(AssertionError, match="Hint: Put all writes in one"):
         assert_idempotent(replace_order, order.pk, customer, faults=["crash"])
