@@ -86,7 +86,6 @@ VALUES: dict[str, Callable[[], Any]] = {
     "a model's instance": lambda: Order(pk=1),
     "a queryset": lambda: Order.objects.all(),
     "bytes that are no text": lambda: b"\xff",
-    "a tuple as a key": lambda: {(1, 2): 3},
     "a UUID as a key": lambda: {uuid.UUID(int=1): 1},
     "something deep inside": lambda: {"a": [{"b": (1, {2})}]},
 }
@@ -131,6 +130,12 @@ def test_argument_validation_matches_immediate_backend(name: str) -> None:
     assert isinstance(actual, type(expected))
     assert str(actual).startswith(f"{expected}: args[0]")
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("backend", ["now", "default"])
+def test_tuple_as_a_key_raises_type_error(backend: str) -> None:
+    with pytest.raises(TypeError):
+        accept_anything.using(backend=backend).enqueue({(1, 2): 3})
 
 
 @pytest.mark.django_db(transaction=True)

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, NoReturn
+from typing import Any
 from uuid import UUID
 
 from django.utils.functional import Promise
@@ -246,22 +246,10 @@ def _normalize_key(key: Any) -> str:
                 return json.dumps(key, allow_nan=False)
             except ValueError as error:
                 raise _NormalizationError(f"{{}} has a key that JSON cannot represent: {error}") from None
-        case Mapping() | Sequence() if not isinstance(key, str):
-            # Django normalizes such a key to a dict or list and then fails with Python's own error,
-            # whose text depends on the Python version.
-            try:
-                dict.fromkeys([{} if isinstance(key, Mapping) else []])
-            except TypeError as error:
-                _raise_unsupported_key(key, str(error))
     if not isinstance(key, str):
-        _raise_unsupported_key(key, f"Unsupported type: {type(key)}")
+        problem = f"{{}} has an invalid key; JSON keys are str, not {get_class_path(key)}"
+        raise _NormalizationError(f"Unsupported type: {type(key)}: {problem}", UnsupportedType)
     return _validate_text(key, "a key of {}")
-
-
-def _raise_unsupported_key(key: Any, reason: str) -> NoReturn:
-    raise _NormalizationError(
-        f"{reason}: {{}} has an invalid key; JSON keys are str, not {get_class_path(key)}", UnsupportedType
-    )
 
 
 def _decode_utf8(value: bytes) -> str:
