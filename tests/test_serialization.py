@@ -359,15 +359,14 @@ def test_decoding_malformed_payload_raises_invalid_payload(text):
 
 def test_malformed_payload_error_does_not_leak_contents():
     """The payload may contain secrets, and the error message is logged and stored."""
-    for text, shape in {
-        '["hunter2"]': "an array",
-        '"hunter2"': "a string",
-        '{"hunter2": "hunter2"}'.replace("}", ', "args": "hunter2"}'): '{"args": a string}',
-        '{"args": {"password": "hunter2"}, "kwargs": null}': '{"args": an object, "kwargs": null}',
-    }.items():
+    for text in (
+        '["hunter2"]',
+        '"hunter2"',
+        '{"hunter2": "hunter2", "args": "hunter2"}',
+        '{"args": {"password": "hunter2"}, "kwargs": null}',
+    ):
         with pytest.raises(InvalidPayload) as exc_info:
             decode_payload(text)
-        assert str(exc_info.value).endswith(f", not {shape}")
         assert "hunter2" not in "".join(traceback.format_exception(exc_info.value))
 
 

@@ -153,30 +153,7 @@ def decode_payload(text: str) -> tuple[list[Any], dict[str, Any]]:
                 return get_payload_arguments(payload)
             restore_layout([args, kwargs], payload.get(LAYOUT_KEY))
             return args, kwargs
-    raise InvalidPayload(
-        f'the payload must be {{"args": [...], "kwargs": {{...}}}}, not {_describe_payload_types(payload)}'
-    )
-
-
-_JSON_NAMES = {
-    dict: "an object",
-    list: "an array",
-    str: "a string",
-    int: "a number",
-    float: "a number",
-    bool: "a boolean",
-    type(None): "null",
-}
-
-
-def _describe_payload_types(payload: object) -> str:
-    """Describe the JSON types in a malformed payload for an error message, without revealing any values."""
-    if not isinstance(payload, dict):
-        return _JSON_NAMES[type(payload)]
-    parts = [
-        f'"{name}": {_JSON_NAMES[type(payload[name])]}' for name in ("args", "kwargs") if name in payload
-    ]
-    return f"{{{', '.join(parts)}}}"
+    raise InvalidPayload('the payload must be a JSON object of the form {"args": [...], "kwargs": {...}}')
 
 
 # By default, Python cannot parse integers of more than 4,300 digits.
