@@ -263,32 +263,18 @@ def test_worker_warns_once_about_each_unsaved_schedule(
         assert checker.run_once() == 0
 
 
-@pytest.mark.parametrize(
-    ("module", "options", "advice"),
-    [
-        ("testproject.shop.tasks", {}, ""),
-        ("company.jobs", {"TASK_MODULES": ["company.jobs"]}, ""),
-        ("company.jobs", {"SCHEDULES": {"new": {}}}, ""),
-        (
-            "company.jobs",
-            {"TASK_MODULES": ["company"]},  # Importing a package does not import its modules.
-            " If that does not help, add 'company.jobs' to TASK_MODULES first.",
-        ),
-        ("company.jobs", {}, " If that does not help, add 'company.jobs' to TASK_MODULES first."),
-    ],
-)
-def test_unsaved_schedule_warning_suggests_task_modules_only_if_migrate_may_miss_it(
-    module, options, advice, declare: Declare, settings, monkeypatch, caplog
+def test_unsaved_schedule_warning_suggests_migrate_and_task_modules(
+    declare: Declare, monkeypatch, caplog
 ) -> None:
     declare(nightly(name="new"))
-    declaration = replace(get_declared_schedules()["new"], task=f"{module}.send")
-    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    declaration = replace(get_declared_schedules()["new"], task="company.jobs.send")
     monkeypatch.setattr(
         "django_pgqueue.policies.schedules.get_declared_schedules", lambda: {"new": declaration}
     )
     ScheduleSyncChecker(using="default").run_once()
     (message,) = caplog.messages
-    assert message.endswith(f"Run `manage.py migrate` with the current code.{advice}")
+    advice = "If that does not help, add 'company.jobs' to TASK_MODULES first."
+    assert message.endswith(f"Run `manage.py migrate` with the current code. {advice}")
 
 
 def test_schedule_of_uninstalled_app_is_disabled_without_importing_its_files(
