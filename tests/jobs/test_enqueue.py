@@ -256,7 +256,7 @@ def test_naive_run_after_uses_current_time_zone_without_use_tz(settings) -> None
         cursor.execute("SELECT run_after AT TIME ZONE 'UTC' FROM django_pgqueue_job")
         assert cursor.fetchone()[0] == datetime(2999, 1, 1, 3, 0)
     assert noop.get_result(result.id).task.run_after == at
-    with pytest.raises(InvalidTask, match="a date is not enough"):
+    with pytest.raises(InvalidTask, match="must be an aware datetime"):
         noop.using(run_after=date(2999, 1, 1))
 
 

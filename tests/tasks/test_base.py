@@ -211,7 +211,7 @@ def test_setting_run_after_again_replaces_the_previous_value() -> None:
 @pytest.mark.parametrize(
     ("run_after", "message"),
     [
-        (date(2030, 1, 1), "a date is not enough"),
+        (date(2030, 1, 1), "must be an aware datetime or a timedelta, not datetime.date"),
         (datetime(2030, 1, 1), "must be an aware datetime"),
         ("2030-01-01", "must be an aware datetime or a timedelta, not '2030-01-01'"),
         (3600, "must be an aware datetime or a timedelta, not 3600"),

@@ -1,6 +1,5 @@
 """Plausible mistakes in a task's options are refused with their remedy."""
 
-import re
 from datetime import timedelta
 from functools import wraps
 
@@ -22,21 +21,11 @@ def test_max_attempts_of_none_is_refused_except_in_using():
 
 
 @pytest.mark.parametrize("option", ["timeout", "timeout_grace", "lease", "expires", "run_after"])
-def test_number_in_place_of_duration_suggests_timedelta(option):
-    with pytest.raises(InvalidTask, match=re.escape("not 30. Use timedelta(seconds=30).")):
-        charge.using(**{option: 30})
-    assert charge.using(**{option: timedelta(seconds=30)}) != charge
-
-
-@pytest.mark.parametrize("option", ["timeout", "timeout_grace", "lease", "expires", "run_after"])
-@pytest.mark.parametrize("seconds", [-1, 0, 0.01, 0.1, 10**12, float("inf"), float("nan")])
-def test_suggested_timedelta_is_accepted(option, seconds):
-    with pytest.raises(InvalidTask, match=f"{option} must be") as raised:
+@pytest.mark.parametrize("seconds", [30, -1, 0, 0.1, 10**12, float("inf"), float("nan")])
+def test_number_in_place_of_duration_is_refused(option, seconds):
+    with pytest.raises(InvalidTask, match=f"{option} must be .*a timedelta.*, not {seconds}"):
         charge.using(**{option: seconds})
-    is_valid = seconds == 0.1 or (seconds in (0, 0.01) and option in ("timeout_grace", "run_after"))
-    assert ("Use timedelta" in str(raised.value)) == is_valid
-    if is_valid:
-        charge.using(**{option: timedelta(seconds=seconds)})
+    assert charge.using(**{option: timedelta(seconds=30)}) != charge
 
 
 def test_number_in_place_of_limit_suggests_concurrency():
