@@ -85,29 +85,13 @@ def explain_invalid_cron_expression(text: str) -> str:
     """Return why cronsim rejects an expression that has five fields."""
     for index, part in enumerate(text.split()):
         for term in part.split(","):
-            if not _is_valid_term(index, term):
-                return _explain_invalid_term(index, term)
+            try:
+                _parse_field(index, term)
+            except CronSimError:
+                rules = " A range cannot wrap around, and a step must be a whole number of at least 1."
+                problem = f"the {_FIELDS[index].unit} must be {_FIELDS[index].values}, not {term!r}."
+                return problem + rules if "-" in term or "/" in term else problem
     return "the day must exist in the given month."
-
-
-def _explain_invalid_term(index: int, term: str) -> str:
-    values, has_step, step = term.partition("/")
-    ends = values.split("-")
-    if has_step and not _is_valid_term(index, f"*/{step}"):
-        return f"the step in {term!r} must be a whole number of at least 1."
-    invalid = [end for end in ends if not _is_valid_term(index, end)]
-    if len(ends) == 2 and not invalid and not re.search("[*#]|(?<!U)L", values.upper()):
-        return f"the range {values!r} cannot wrap around, so write a list such as FRI-SUN,MON or 22-23,0-2."
-    value = invalid[0] if invalid and invalid[0] else term
-    return f"the {_FIELDS[index].unit} must be {_FIELDS[index].values}, not {value!r}."
-
-
-def _is_valid_term(index: int, term: str) -> bool:
-    try:
-        _parse_field(index, term)
-    except CronSimError:
-        return False
-    return True
 
 
 def explain_oversized_step(text: str) -> str | None:
