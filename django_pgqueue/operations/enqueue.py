@@ -6,7 +6,6 @@ The task's path and arguments come from a person, so the path is only looked up,
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 from typing import Any, Literal
 
 from django.db import transaction
@@ -27,7 +26,7 @@ from ..tasks.arguments import check_task_arguments, get_task_signature
 from ..tasks.backends import get_database_for_new_jobs
 from ..tasks.base import PgTask
 from ..tasks.parameter_names import get_parameters
-from ..tasks.registry import find_discovered_task, get_imported_task_paths
+from ..tasks.registry import find_discovered_task
 
 # The annotations that are checked, each with an example.
 _PLAIN_TYPES = {int: "42", float: "1.5", str: '"text"', bool: "true"}
@@ -144,21 +143,12 @@ def get_enqueue_refusal(path: str) -> CannotEnqueue | None:
 
 
 def find_task_to_enqueue(path: str) -> PgTask[..., Any]:
-    """Return the task with this path. Raise CannotEnqueue, suggesting similar paths, if it cannot be enqueued."""
+    """Return the task with this path. Raise CannotEnqueue if it cannot be enqueued."""
     task = find_discovered_task(path)
-    if task is None and ":" not in path and (matches := _find_similar_paths(path[:200])):
-        template = _("There is no task %(task)s. Did you mean %(matches)s?")
-        raise CannotEnqueue(template % {"task": path[:200], "matches": ", ".join(matches)})
     if refusal := get_enqueue_refusal(path):
         raise refusal
     assert isinstance(task, PgTask)  # Any other task is refused.
     return task
-
-
-def _find_similar_paths(text: str) -> list[str]:
-    paths = [path for path in get_imported_task_paths() if ":" not in path]
-    names = get_close_matches(text.rpartition(".")[2], {path.rpartition(".")[2] for path in paths})
-    return [path for name in names for path in paths if path.endswith(f".{name}")][:3]
 
 
 @sensitive_variables()

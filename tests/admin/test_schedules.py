@@ -90,7 +90,7 @@ def test_adding_schedule_normalizes_rule(make_staff_client: Staff) -> None:
         ({"arguments": r'{"args": ["\u0000"]}'}, "arguments", "args[0] contains"),
         ({"arguments": '{"kwargs": {"hours": 7}}'}, "__all__", "got an unexpected keyword argument 'hours'"),
         ({"task": "tests.admin.schedules.gone"}, "__all__", "has not discovered such a task"),
-        ({"task": "tests.admin.schedules.cleen"}, "__all__", "Did you mean"),
+        ({"task": "tests.admin.schedules.cleen"}, "__all__", "has not discovered such a task"),
         ({"queue": "unheard"}, "__all__", "Queue 'unheard' is not valid"),
     ],
 )
