@@ -23,10 +23,6 @@ else:
 class _ArrayField(Field):
     """Base class for PostgreSQL array columns, without array lookups or form fields."""
 
-    def get_internal_type(self) -> str:
-        """Return the class name, so that no backend applies the converters of a built-in field."""
-        return type(self).__name__
-
     def value_to_string(self, obj: models.Model) -> str:
         """Return the list as JSON text for a fixture. The XML serializer accepts only text."""
         return json.dumps(self.value_from_object(obj))
