@@ -11,6 +11,7 @@ from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.claim import ClaimFilter, ClaimSize
 from django_pgqueue.maintenance import expire as maintenance_expire
 from django_pgqueue.models import Failure, Job
+from django_pgqueue.serialization import decode_payload
 from testproject import consumer
 from testproject.lab.queue_invariants import find_violations
 from tests.integration.plans.explain import explain
@@ -205,7 +206,7 @@ def test_job_inserted_with_raw_sql_can_be_claimed():
         )
     lease = claim_one()
     assert (lease.task, lease.queue, lease.priority, lease.max_attempts) == ("shop.tasks.x", "default", 0, 5)
-    assert lease.arguments() == ([1], {"a": 2})
+    assert decode_payload(lease.payload) == ([1], {"a": 2})
 
 
 def test_batch_claim_renewal_and_completion_use_one_statement_each(django_assert_num_queries):

@@ -25,6 +25,7 @@ from django_pgqueue import InvalidPayload, chain, step, task
 from django_pgqueue.constants import MAX_ARGUMENT_BYTES, State, Verdict
 from django_pgqueue.jobs.claim import ClaimFilter, claim
 from django_pgqueue.models import Job
+from django_pgqueue.serialization import decode_payload
 from testproject.consumer import complete
 from testproject.shop.models import Order
 
@@ -360,7 +361,7 @@ SPECIAL_STRINGS = [
 def test_special_strings_round_trip_unchanged(text: str) -> None:
     noop.enqueue(text, {text: [text]}, **{text: text})
     (lease,) = claim(worker=WORKER)
-    assert lease.arguments() == ([text, {text: [text]}], {text: text})
+    assert decode_payload(lease.payload) == ([text, {text: [text]}], {text: text})
 
 
 @pytest.mark.django_db
@@ -368,7 +369,7 @@ def test_special_strings_round_trip_unchanged(text: str) -> None:
 def test_every_number_keeps_its_value_and_its_type(number: float) -> None:
     noop.enqueue(number, n=[number])
     (lease,) = claim(worker=WORKER)
-    (args, kwargs) = lease.arguments()
+    (args, kwargs) = decode_payload(lease.payload)
     assert (args, kwargs) == ([number], {"n": [number]})
     assert type(args[0]) is type(number)
 
@@ -391,7 +392,7 @@ VALUES = st.recursive(
 def test_arbitrary_json_arguments_round_trip_unchanged(args: list[object], kwargs: dict[str, object]) -> None:
     noop.using(queue_name="reports").enqueue(*args, **kwargs)
     (lease,) = claim(worker=WORKER, claim_filter=ClaimFilter(queues=["reports"]))
-    assert lease.arguments() == (args, kwargs)
+    assert decode_payload(lease.payload) == (args, kwargs)
     assert complete(lease) == Verdict.ACCEPTED
 
 
