@@ -8,13 +8,12 @@ from django.db.models.functions import Now
 
 from django_pgqueue import operations
 from django_pgqueue.constants import Verdict
-from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Event, Failure
 from django_pgqueue.monitoring.job_story.attempts import AttemptStatus
 from django_pgqueue.text.formatting import format_timestamp
 from testproject import consumer
 from tests.support.history import get_history_summary, load_job_history
-from tests.support.jobs import claim_one, expire, new_job, row
+from tests.support.jobs import cancel_expired_jobs, claim_one, expire, new_job, row
 from tests.worker.batches import run_worker, succeed
 
 pytestmark = pytest.mark.django_db(transaction=True)

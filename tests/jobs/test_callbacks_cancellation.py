@@ -15,13 +15,13 @@ from django_pgqueue.db.sql import fetch_all
 from django_pgqueue.jobs.callbacks import DUE_CALLBACK, skip_callbacks_on_cancellation
 from django_pgqueue.jobs.finish import save_outcomes
 from django_pgqueue.jobs.outcomes import AttemptOutcome
-from django_pgqueue.maintenance.expire import cancel_expired_jobs, finalize_exhausted_jobs
+from django_pgqueue.maintenance.expire import finalize_exhausted_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.policies.dependents import unblock_or_cancel_dependents
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.memory import JOBS, collect_and_run_jobs
 from testproject import consumer
-from tests.support.jobs import claim_one
+from tests.support.jobs import cancel_expired_jobs, claim_one
 
 pytestmark = pytest.mark.django_db
 

@@ -15,12 +15,11 @@ from django.tasks.signals import task_enqueued
 from django_pgqueue import Limit, task
 from django_pgqueue.jobs.claim import ClaimSize, claim
 from django_pgqueue.jobs.results import task_result_from_lease
-from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.models import Job
 from django_pgqueue.testing import assert_enqueued, run_jobs
 from testproject import consumer
 from tests.support.concurrency import DatabaseThread
-from tests.support.jobs import claim_one
+from tests.support.jobs import cancel_expired_jobs, claim_one
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,7 +11,6 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from django_pgqueue import operations
-from django_pgqueue.maintenance.expire import cancel_expired_jobs
 from django_pgqueue.maintenance.prune_history import HistoryRecordPruner
 from django_pgqueue.maintenance.unknown_tasks import UnknownTaskJobs
 from django_pgqueue.models import Event, Failure, Job, Worker
@@ -19,7 +18,7 @@ from django_pgqueue.tracebacks import FormattedException
 from tests.monitoring.overview import add_worker
 from tests.support.concurrency import session
 from tests.support.history import load_job_history
-from tests.support.jobs import new_job, new_jobs, row
+from tests.support.jobs import cancel_expired_jobs, new_job, new_jobs, row
 
 pytestmark = pytest.mark.django_db
 

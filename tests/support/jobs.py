@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from django_pgqueue.jobs import claim, finish, outcomes, reclaim
 from django_pgqueue.jobs.lease import Lease
-from django_pgqueue.maintenance.expire import finalize_exhausted_jobs, report_exhausted_jobs
+from django_pgqueue.maintenance.expire import JobExpirer, finalize_exhausted_jobs, report_exhausted_jobs
 from django_pgqueue.models import Job, Rejection
 from django_pgqueue.policies.dependents import update_dependents_and_report_cancellations
 from django_pgqueue.policies.queues import QueueSelector, claim_within_limits
@@ -92,3 +92,8 @@ def save_outcome_batch(pending: list[outcomes.AttemptOutcome]) -> list[outcomes.
         results += [result for result in write_results if not result.was_blocked_by_lock]
         pending = [result.outcome for result in write_results if result.was_blocked_by_lock]
     return results
+
+
+def cancel_expired_jobs(*, using: str = "default") -> int:
+    """Cancel a batch of expired jobs as a worker does, and return their number."""
+    return JobExpirer(using=using).run_once()
