@@ -1,13 +1,11 @@
 """The page that groups recent failures by cause, and retries a group's jobs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import messages
 from django.contrib.admin.views.main import PAGE_VAR
@@ -44,9 +42,7 @@ from .filters import (
 )
 from .jobs import actions
 from .jobs.model_admin import JobAdmin
-
-if TYPE_CHECKING:
-    from .failures import FailureAdmin
+lazy from .failures import FailureAdmin
 
 MAX_GROUPS, MAX_REFUSALS = 100, 3
 GROUP_FIELDS = ("task", "exception_class", "kind")

@@ -1,7 +1,5 @@
 """List filters for the queue's model admins. None of them scans the table to find its choices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """The admin for job updates that were rejected because the worker no longer owned the job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin

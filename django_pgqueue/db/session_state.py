@@ -10,8 +10,6 @@ persistent connections.
 thread that is using its connection.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time
@@ -19,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -27,6 +25,7 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.abc import AdaptContext
 from psycopg.pq import TransactionStatus
+from psycopg.pq.abc import PGresult
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from ..current_job import CURRENT_JOB
@@ -42,9 +41,6 @@ from .driver import (
     read_reply,
 )
 from .sql import OWN_STATEMENT
-
-if TYPE_CHECKING:
-    from psycopg.pq.abc import PGresult
 
 # Jobs repeat a few statements, but the SQL of a bulk insert is too large to keep.
 MAX_CACHED_CHARS = 4000

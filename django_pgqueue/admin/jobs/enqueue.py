@@ -1,11 +1,9 @@
 """The page of `JobAdmin` that enqueues a task."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from inspect import Signature, getdoc
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django import forms
 from django.contrib import messages
@@ -29,9 +27,7 @@ from ...redaction import REDACTED
 from ...tasks.arguments import get_task_signature
 from ...tasks.parameter_names import get_parameters
 from ..databases import add_database_to_url, get_page_database
-
-if TYPE_CHECKING:
-    from .model_admin import JobAdmin
+lazy from .model_admin import JobAdmin
 
 _TEXTAREA_ATTRS = {"dir": "ltr", "spellcheck": "false", "autocomplete": "off"}
 

@@ -1,11 +1,9 @@
 """The admin's job list: its state tabs, filter menus, search results and the summary of each job."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib.admin.views.main import ORDER_VAR
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
@@ -47,9 +45,7 @@ from ..page_state import get_page_state
 from .columns import MAX_LINE_CHARS, age
 from .job_detail import find_jobs_by_unique_key
 from .search import JobSearch, JobSearchResult, SearchTerms
-
-if TYPE_CHECKING:
-    from .model_admin import JobAdmin
+lazy from .model_admin import JobAdmin
 
 # A payload must be read completely to be redacted, so the list omits larger ones.
 MAX_LISTED_PAYLOAD_CHARS = 64_000

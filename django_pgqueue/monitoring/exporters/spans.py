@@ -3,12 +3,10 @@
 The spans follow the messaging conventions. An error in tracing never affects a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...compat import Task
 from ...constants import SHOWN_AS_RETRIED, State
@@ -28,9 +26,7 @@ except ImportError:
 else:
     # Propagate only the trace context. Baggage can contain arbitrary data, so it is not stored in jobs.
     _W3C = TraceContextTextMapPropagator()
-
-if TYPE_CHECKING:
-    from ...jobs.lease import Lease
+from ...jobs.lease import Lease
 
 
 class TracingMiddleware(Middleware):

@@ -1,4 +1,4 @@
-"""Merge a job's attempts and records into the entries that the admin and `pgqueue jobs explain` list. Runs no queries."""
+"""Merge a job's attempts and records into the timeline of the admin and `pgqueue jobs explain`. Runs no queries."""
 
 from __future__ import annotations
 
