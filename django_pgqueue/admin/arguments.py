@@ -1,7 +1,5 @@
 """Read a job's arguments and format them as one line of redacted text, for the job list and its search."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ Django passes no request to a column, so this module tracks the current request 
 attributes that the rows have besides their fields.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The admin for concurrency and rate limits, which shows their usage, edits their overrides and resumes them."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast

@@ -1,7 +1,5 @@
 """The admin for queues, which shows job counts, pauses and resumes queues, and sets their concurrency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ Django passes a column only a model instance, so everything that a column shows 
 classes exist only for type checkers, because Django would register a real subclass as another model.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The admin for worker processes, which shows their last reported status and can drain them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

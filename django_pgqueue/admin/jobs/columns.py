@@ -1,7 +1,5 @@
 """The columns of the job list and the fields of a job's page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING

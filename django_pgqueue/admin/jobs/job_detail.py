@@ -4,8 +4,6 @@ The timeline is an SVG without a `viewBox`. Bars are sized in percent and text i
 on small screens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The Workflows page, a workflow's progress on the pages of its jobs, and the button that cancels it."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Read a job's waits, answers and saved steps as operators may see them, for `explain` and the admin's job page."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reconstruct who claimed a job, when, and how each attempt ended, from the job's records. Runs no queries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Explain why a job ran more than once, or is waiting to run again, for `monitoring.job_story.explain`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime

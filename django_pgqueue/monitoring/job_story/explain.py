@@ -3,8 +3,6 @@
 The admin's job page and `pgqueue jobs explain` both display the result of `get_job_history()`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Read the records of one job with bounded queries, for the other modules of `monitoring.job_story`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Fetch the prerequisites, dependents, parent and children of a job, for its page and its explanation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Merge a job's attempts and records into the timeline of the admin and `pgqueue jobs explain`. Runs no queries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
