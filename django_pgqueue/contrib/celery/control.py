@@ -31,17 +31,6 @@ MAX_LISTED_JOBS = 1000
 REVOKE_BATCH_SIZE = 100
 _IS_RESERVED = Q(state=State.RUNNING, attempts=0)
 
-# The replacements for the commands that are not supported.
-ALTERNATIVES = {
-    "add_consumer": "`manage.py pgqueue queues resume`",
-    "cancel_consumer": "`manage.py pgqueue queues pause`",
-    "rate_limit": "the admin's Limits page or django_pgqueue.operations.set_limit()",
-    "time_limit": "the task's time_limit option",
-    "shutdown": "the admin's Workers page or django_pgqueue.operations.drain_worker()",
-    "query_task": "`manage.py pgqueue jobs explain`",
-    **dict.fromkeys(("pool_grow", "pool_shrink", "pool_restart", "autoscale"), "more or fewer workers"),
-}
-
 # A function that returns one worker's reply, given the worker and the alias of its database.
 Reply = Callable[[WorkerStatus, str], object]
 
@@ -53,9 +42,8 @@ def run_command(command: Mapping[str, Any]) -> list[dict[str, object]]:
     """
     method = command["method"]
     if method not in COMMANDS:
-        alternative = ALTERNATIVES.get(method, "the admin or `manage.py pgqueue status`")
         raise NotImplementedError(
-            f"django_pgqueue does not support Celery's {method} command. Use {alternative}."
+            f"django_pgqueue does not support Celery's {method} command. Use the admin or `manage.py pgqueue`."
         )
 
     def run() -> list[dict[str, object]]:
