@@ -74,17 +74,9 @@ def test_time_zone_is_found_in_any_case(name):
     assert parse_time_zone(name.lower()).key == name
 
 
-@pytest.mark.parametrize("typed", ["GMT+2", "gmt-5", "UTC+1", "+02:00"])
-def test_offset_is_not_answered_with_a_zone_that_has_another(typed):
+@pytest.mark.parametrize("typed", ["GMT+2", "gmt-5", "UTC+1", "+02:00", "America/New York", "Berlin"])
+def test_unknown_time_zone_is_answered_with_an_example(typed):
     with pytest.raises(ValueError, match="Use a name such as 'Europe/Berlin'"):
-        parse_time_zone(typed)
-
-
-@pytest.mark.parametrize(
-    ("typed", "nearest"), [("America/New York", "America/New_York"), ("Berlin", "Europe/Berlin")]
-)
-def test_unknown_time_zone_names_the_nearest(typed, nearest):
-    with pytest.raises(ValueError, match=f"Did you mean '{nearest}'"):
         parse_time_zone(typed)
 
 

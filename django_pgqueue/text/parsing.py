@@ -5,7 +5,6 @@ Each function raises a ValueError whose message names the cause. Settings files 
 
 import re
 from datetime import datetime, timedelta
-from difflib import get_close_matches
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -92,12 +91,7 @@ def parse_time_zone(name: str) -> ZoneInfo:
         typed, names = str(name).strip().casefold()[:100], _get_time_zone_names()
     if typed in names:
         return ZoneInfo(names[typed])
-    if re.search(r"[+-]\s*\d", typed):  # The nearest name would be wrong: Etc/GMT+2 is two hours behind UTC.
-        names = {}
-    by_city = {key.rpartition("/")[2]: known for key, known in names.items()}
-    nearest = get_close_matches(typed.replace(" ", "_"), candidates := by_city | names, n=1, cutoff=0.8)
-    hint = f"Did you mean {candidates[nearest[0]]!r}?" if nearest else "Use a name such as 'Europe/Berlin'."
-    raise ValueError(f"{name!r:.100} is not a known time zone. {hint}")
+    raise ValueError(f"{name!r:.100} is not a known time zone. Use a name such as 'Europe/Berlin'.")
 
 
 @cache
