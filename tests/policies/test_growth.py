@@ -170,13 +170,11 @@ def test_cancelled_job_and_invalid_workflow_add_nothing(run, how, state) -> None
     assert results[0].attempts == 1
 
 
-@pytest.mark.parametrize(
-    ("how", "advice"), [("list", "return group(steps)"), ("enqueued", "without calling")]
-)
-def test_mistaken_return_value_says_how_to_add_steps(how, advice) -> None:
+@pytest.mark.parametrize(("how", "found"), [("list", "Step"), ("enqueued", "JobResult")])
+def test_mistaken_return_value_names_its_type(how, found) -> None:
     results = chain(misbehaves.s(how)).enqueue()
     run_jobs()
-    assert advice in results[0].errors[0].traceback
+    assert f".{found}; JSON supports" in results[0].errors[0].traceback
 
 
 def test_stale_attempt_adds_nothing() -> None:
