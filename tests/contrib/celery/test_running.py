@@ -287,6 +287,24 @@ def test_worker_corrects_a_sender_that_is_wrong_about_acks_late(
     assert len(site.events(key)) == len(set(site.events(key))) > 0
 
 
+@pytest.mark.parametrize(("middleware", "state"), [("SuppressErrors", "done"), ("Atomic", "failed")])
+def test_middleware_cannot_undo_the_correction_of_acks_late(new_site, key, middleware, state) -> None:
+    """A task cannot complete inside the middleware's transaction, but it must not be snoozed for ever."""
+    site = new_site()
+    site.open_gate(key)
+    site.run("app.tasks.pop('mysite.tasks.wait') and None")
+    site.run("app.conf.task_acks_late = app.Task.acks_late = True")
+    site.run("app.send_task('mysite.tasks.wait', [key], task_id=key).id", key=key)
+    site.start_worker(
+        settings=f"TASKS['default']['OPTIONS']['MIDDLEWARE'] = ['mysite.middleware.{middleware}']"
+    )
+
+    (job,) = site.wait_for_jobs(key)
+
+    assert (job.state, job.generation, job.max_attempts) == (state, 2, 1)
+    assert site.events(key).count("waiting") == 1
+
+
 # Fenced writes.
 
 
