@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from graphlib import TopologicalSorter
 
 from ..db.connections import atomic_without_jit
-from ..db.sql import AWAITED_STATE, fetch_all
+from ..db.sql import PREREQUISITE_STATE, fetch_all
 from ..models.prerequisite import RETURNED_BY_POSITION
 
 AWAITS_PREREQUISITES = "j.awaits_prerequisites IS NOT NULL AND j.state IN ('blocked', 'scheduled')"
@@ -27,7 +27,7 @@ _ASCENDING = "ORDER BY position LIMIT (SELECT NULL::int)"
 # deleted prerequisite has a NULL state.
 _UNMET_PREREQUISITES = f"""
     SELECT need.depends_on_id, need.state, need.bookmark FROM (
-        SELECT p.*, (SELECT {AWAITED_STATE} FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id) FROM (
+        SELECT p.*, (SELECT {PREREQUISITE_STATE} FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id) FROM (
             SELECT *, row_number() OVER () AS number FROM (
                 SELECT * FROM django_pgqueue_prerequisite WHERE job_id = j.id ORDER BY position DESC LIMIT (SELECT 2)
             ) AS p

@@ -12,12 +12,12 @@ from graphlib import TopologicalSorter
 from django.db import connections
 
 from ..db.connections import atomic_without_jit
-from ..db.sql import AWAITED_STATE, fetch_all
+from ..db.sql import PREREQUISITE_STATE, fetch_all
 from ..models.prerequisite import ADDED_POSITIONS
 
 # Describes the job `p.depends_on_id`. A deleted job counts as skipped.
 _PROGRESS = f"""COALESCE((
-    SELECT CASE WHEN {AWAITED_STATE} NOT IN ('done', 'failed', 'cancelled') THEN 'unfinished'
+    SELECT CASE WHEN {PREREQUISITE_STATE} NOT IN ('done', 'failed', 'cancelled') THEN 'unfinished'
                 WHEN n.awaits_prerequisites THEN 'skipped' ELSE 'started' END
     FROM django_pgqueue_job AS n WHERE n.id = p.depends_on_id), 'skipped')"""
 

@@ -239,15 +239,15 @@ def test_cancelled_workflow_does_not_grow_through_a_pending_result():
     assert get_states() == ["done", "cancelled"]
 
 
-def test_stored_placeholder_without_a_time_reads_as_none():
-    results, _ = pause_after_block()
+def test_placeholder_of_the_previous_release_reads_as_none_and_briefly_holds_later_steps():
+    results, job = pause_after_block()
     Job.objects.update(result_pending_until=None)
-    assert (results[0].return_value, get_states()) == (None, ["done", "ready"])
+    assert (results[0].return_value, get_states()) == (None, ["done", "blocked"])
+    with pytest.raises(
+        LookupError, match="has not returned yet"
+    ):  # That release's workers unblock it anyway.
+        job.store.get_prerequisite_results(job.lease._replace(job_id=int(results.last.id)))
+    Job.objects.update(finished_at=F("finished_at") - timedelta(seconds=30))
+    assert get_states() == ["done", "ready"]
     run_jobs()
     assert results.last.return_value == [None]
-
-
-def test_later_step_cannot_read_a_pending_result():
-    results, job = pause_after_block()
-    with pytest.raises(LookupError, match="has not returned yet"):
-        job.store.get_prerequisite_results(job.lease._replace(job_id=int(results.last.id)))
