@@ -164,6 +164,20 @@ def test_repeated_sigterm_does_not_interrupt_exit_handlers(harness: ProcessHarne
         assert worker.wait(60) == 0
 
 
+@pytest.mark.slow
+def test_worker_is_shown_as_draining_before_its_next_heartbeat(harness: ProcessHarness) -> None:
+    held = harness.enqueue("hold", "end")
+    worker = harness.worker(
+        "--lease", "3600", settings={"tasks": {"LEASE": 3600, "HEARTBEAT_INTERVAL": 600}}, wait=False
+    )
+    harness.wait_note("started", held)
+    harness.wait(lambda: harness.count("django_pgqueue_worker", "true") == 1, "the worker has a row")
+    worker.stop()
+    harness.wait(lambda: harness.count("django_pgqueue_worker", "draining") == 1, "the worker is draining")
+    harness.open("end")
+    assert worker.wait() == 0
+
+
 def test_draining_worker_claims_no_new_jobs(harness: ProcessHarness) -> None:
     # Both slots are busy, so that no claim is in progress when the signal arrives.
     first, second = harness.enqueue("hold", "end"), harness.enqueue("hold", "free a slot")
