@@ -156,7 +156,8 @@ def overridden_by(limit: LimitRow) -> str:
     if limit.set_at is None:
         return display.EMPTY_VALUE
     ago = _("%(age)s ago") % {"age": format_duration(limit.clock - limit.set_at)}
-    actor = limit.set_by if limit.is_overridden else _("cleared by %(name)s") % {"name": limit.set_by}
+    name = limit.set_by or _("an operator")
+    actor = name if limit.is_overridden else _("cleared by %(name)s") % {"name": name}
     return format_html("{} {}", actor, display.render_time_element(limit.set_at, ago))
 
 

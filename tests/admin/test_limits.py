@@ -230,6 +230,7 @@ def test_rate_is_shown_as_typed_and_saved_only_if_edited(superuser_client: Clien
 
 def test_invalid_form_still_says_who_cleared_the_override(superuser_client: Client, blocked_job: Job) -> None:
     operations.set_limit(KEY, concurrency=3)
+    assert "an operator" in get_page_text(superuser_client.get(PAGE))
     operations.clear_limit(KEY, by="anna")
     text = get_page_text(superuser_client.post(PAGE, {"concurrency_override": "1", "rate_override": "0"}))
     assert "cleared by anna" in text and "must be more than zero" in text

@@ -43,6 +43,12 @@ def test_empty_queue_without_workers_is_healthy() -> None:
     assert run_health()[0] == 0
 
 
+def test_one_due_job_is_counted_in_the_singular() -> None:
+    create_worker("default")
+    new_job()
+    assert run_health() == (0, "OK: 1 job due, 0 running, 1 worker")
+
+
 def test_most_severe_problem_sets_message_and_exit_status() -> None:
     create_worker("default", "receipts")
     create_due_job("default", minutes=2)
