@@ -121,3 +121,16 @@ def test_task_is_postponed_if_its_revocation_lookup_hangs(new_site, key: str, po
         celery_id = site.run("record.delay(key=key).id", key=key)
         worker.wait_for(lambda: "postponed, because of an error before the task started" in worker.output)
     assert (site.wait_for_result(celery_id)[0], site.events(key)) == ("SUCCESS", ["record"])
+
+
+def test_middleware_cannot_suppress_a_postponement_or_a_requeue(new_site, key: str) -> None:
+    site = new_site(IMPATIENT)
+    worker = site.start_worker(
+        settings="TASKS['default']['OPTIONS']['MIDDLEWARE'] = ['mysite.middleware.SuppressErrors']"
+    )
+    with psycopg.connect(site.database_url) as session:
+        session.execute("LOCK TABLE django_pgqueue_revocation")
+        site.run("requeue_late.apply_async([key], task_id=key).id", key=key)
+        worker.wait_for(lambda: "postponed, because of an error before the task started" in worker.output)
+    site.wait_for_jobs(key)
+    assert [note["redelivered"] for note in site.notes(key)] == [False, True]
