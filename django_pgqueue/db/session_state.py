@@ -25,8 +25,8 @@ from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.abc import AdaptContext
 from psycopg.pq import TransactionStatus
-from psycopg.pq.abc import PGresult
 from psycopg.sql import SQL, Composable, Identifier, Literal
+lazy from psycopg.pq.abc import PGresult
 
 from ..current_job import CURRENT_JOB
 from .driver import (

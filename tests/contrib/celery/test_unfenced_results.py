@@ -79,7 +79,7 @@ def test_result_is_fenced_unless_the_worker_is_sure_of_the_job(
 @pytest.mark.django_db(transaction=True)
 def test_result_of_a_task_that_has_sent_its_retry_is_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
     attempt = build_attempt()
-    monkeypatch.setattr(attempt, "_enqueue", lambda request: None)
+    monkeypatch.setattr("django_pgqueue.contrib.celery.attempt.insert_job", lambda request, using: None)
     with attempt.hold_messages():
         attempt.intercept(object())
     assert is_result_fenced(attempt)
