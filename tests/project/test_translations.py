@@ -114,8 +114,12 @@ def operate_on_jobs(by: str) -> None:
 
 
 @pytest.fixture
-def fullwidth_incident(db: None) -> Incident:
+def fullwidth_incident(db: None, monkeypatch: pytest.MonkeyPatch) -> Incident:
     """Create sample data for all admin pages, with stored text in fullwidth letters."""
+    # The list of limits would otherwise offer the keys that other tests declare.
+    monkeypatch.setattr(
+        "django_pgqueue.admin.limits.list_declared_keys", lambda: [(to_fullwidth("partner"),)]
+    )
     found = incident.create_incident()
     convert_stored_text_to_fullwidth()
     operate_on_jobs(to_fullwidth("anna"))

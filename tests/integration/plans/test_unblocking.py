@@ -69,7 +69,7 @@ def test_million_blocked_jobs_do_not_slow_claiming_or_unblocking() -> None:
     update_limit_settings_from_jobs(keys, using="default")
     assert LimitState.objects.get(pk="crowded").concurrency == 5
     assert get_plan(SYNC_LIMIT_RULES, keys).buffers <= 500 * 25  # The common case: unchanged rules.
-    assert get_plan(KEY_DELAYS, keys).buffers <= 500 * 8
+    assert get_plan(KEY_DELAYS, keys).buffers <= 500 * 9  # Each key's capacity, and one of its blocked jobs.
 
     for prepared in (False, True):
         one, fifty = (

@@ -136,4 +136,4 @@ def test_200_slow_calls_share_few_connections(open_recipe, harness) -> None:
     wait_with_few_connections(lambda: harness.states() == {"done": 200})
     assert all(review.summary == review.text.upper() for review in shop.Review.objects.all())
     assert len(harness.notes("called")) == 200
-    assert "does not apply to tasks that run no query, or that return their connection" in worker.output
+    assert "WARNING" not in worker.output
